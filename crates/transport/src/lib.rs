@@ -27,6 +27,7 @@ pub mod outbox;
 mod shared_stream;
 pub mod status;
 pub mod tls;
+pub mod user_counts;
 pub mod wrong_port;
 
 pub use accept::{

@@ -8,10 +8,8 @@
 //! - One task writes at a time, and a partial write is finished first, so bytes stay in order.
 //! - The caller that gets [`Appended::First`] flushes soon; others rely on it.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
@@ -20,6 +18,8 @@ use tokio::task::coop::consume_budget;
 
 use crate::limits::share_of_user;
 use crate::shared_stream::SharedStream;
+pub use crate::user_counts::Held;
+use crate::user_counts::UserCounts;
 
 /// A buffer up to this size is exempt from the node-wide limit.
 const FREE_BYTES: usize = 64 << 10;
@@ -45,9 +45,7 @@ impl Default for OutboxLimits {
 #[derive(Debug, Default)]
 pub struct Buffered {
     limits: OutboxLimits,
-    bytes: AtomicUsize,
-    /// The bytes of each user who has a share.
-    by_user: Mutex<BTreeMap<String, Arc<AtomicUsize>>>,
+    bytes: UserCounts,
 }
 
 impl Buffered {
@@ -60,7 +58,7 @@ impl Buffered {
     /// Returns the total bytes in buffers above 64 KiB.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+        self.bytes.total()
     }
 
     /// Whether a buffer of `held` bytes may take `size` more.
@@ -97,49 +95,22 @@ impl Buffered {
     /// The bytes of a buffer's user and its share, or else those of the node and their limit.
     fn total_and_limit(&self, counted: &Held) -> (usize, usize) {
         let (all, limit) = (self.bytes(), self.limits.all_bytes_max);
-        let Some(of_user) = &counted.of_user else { return (all, limit) };
-        let own = of_user.load(Relaxed);
+        let Some(own) = counted.of_user() else { return (all, limit) };
         // With at most half, one user does not bring the buffers without a share to `Fill::High`.
         (own, share_of_user(limit, all.saturating_sub(own)).min(limit / 2))
     }
 
-    /// Updates the totals for a buffer that now holds `bytes`.
+    /// Updates the totals for a buffer that now holds `bytes`. It counts only after [`Self::assign`].
     pub fn hold(&self, counted: &mut Held, bytes: usize) {
-        let bytes = Some(bytes).filter(|bytes| *bytes > FREE_BYTES).unwrap_or(0);
-        if bytes != counted.bytes {
-            let change = bytes.wrapping_sub(counted.bytes);
-            self.bytes.fetch_add(change, Relaxed);
-            if let Some(of_user) = &counted.of_user {
-                of_user.fetch_add(change, Relaxed);
-            }
-            counted.bytes = bytes;
-        }
+        counted.resize(if bytes > FREE_BYTES { bytes } else { 0 });
     }
 
     /// Counts a buffer against the share of this user from now on, or against no share.
     pub fn assign(&self, counted: &mut Held, user: Option<&str>) {
-        let bytes = counted.bytes;
-        self.hold(counted, 0);
-        counted.of_user = user.map(|name| self.total_of(name));
-        self.hold(counted, bytes);
+        let bytes = counted.amount();
+        *counted = self.bytes.open(user);
+        counted.resize(bytes);
     }
-
-    fn total_of(&self, user: &str) -> Arc<AtomicUsize> {
-        let mut by_user = self.by_user.lock().unwrap_or_else(PoisonError::into_inner);
-        if !by_user.contains_key(user) {
-            // Forgets the users who have no buffer any more.
-            by_user.retain(|_, total| Arc::strong_count(total) > 1);
-        }
-        by_user.entry(user.to_owned()).or_default().clone()
-    }
-}
-
-/// A buffer's part of the totals in [`Buffered`]. Set it to zero before dropping it.
-#[derive(Debug, Default)]
-pub struct Held {
-    bytes: usize,
-    /// The total of its user, if that user has a share.
-    of_user: Option<Arc<AtomicUsize>>,
 }
 
 /// The result of an append.
@@ -205,7 +176,8 @@ impl Outbox {
     /// An outbox without a connection.
     #[must_use]
     pub fn new(all: Arc<Buffered>) -> Self {
-        Self { all, state: Mutex::default(), has_space: Notify::new() }
+        let state = State { held: all.bytes.open(None), ..State::default() };
+        Self { all, state: Mutex::new(state), has_space: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -12,6 +12,7 @@ use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::description::RequestKeys;
 use atoll_state_machine::KeyEnd;
 use atoll_transport::limits::share_of_user;
+use atoll_transport::user_counts::{Held, UserCounts};
 
 use super::clients::Connection;
 use crate::mutex::lock;
@@ -55,27 +56,13 @@ pub enum Resource {
 
 /// What each user holds on this node.
 #[derive(Default)]
-pub(super) struct UserShares(Arc<Mutex<BTreeMap<Resource, Counts>>>);
-
-/// The weights of what is held of one resource.
-#[derive(Default)]
-struct Counts {
-    all: usize,
-    by_user: BTreeMap<String, usize>,
-}
+pub(super) struct UserShares(Mutex<BTreeMap<Resource, UserCounts>>);
 
 /// Counts one item until it is dropped.
 #[derive(Default)]
 pub struct ShareGuard {
     connection: Option<Arc<Connection>>,
-    taken: Option<Taken>,
-}
-
-struct Taken {
-    shares: UserShares,
-    resource: Resource,
-    user: String,
-    weight: usize,
+    _held: Option<Held>,
 }
 
 /// Returns as how many watches a watch or an observer of these keys counts.
@@ -149,17 +136,18 @@ impl UserShares {
         nodes: usize,
     ) -> Result<ShareGuard, Failure> {
         let mut table = lock(&self.0);
-        let known = table.get(&resource);
-        let all = known.map_or(0, |it| it.all);
-        let own = known.and_then(|it| it.by_user.get(user)).copied().unwrap_or(0);
-        if own + weight > resource.share(all - own, nodes.max(1)) {
-            return Err(resource.refusal(user, own, weight));
+        // A sweep for every new resource would take quadratic time.
+        if table.len().is_power_of_two() && !table.contains_key(&resource) {
+            table.retain(|_, counts| counts.total() > 0);
         }
         let counts = table.entry(resource.clone()).or_default();
-        counts.all += weight;
-        counts.by_user.insert(user.to_owned(), own + weight);
-        let taken = Taken { shares: Self(self.0.clone()), resource, user: user.to_owned(), weight };
-        Ok(ShareGuard { connection: None, taken: Some(taken) })
+        let mut held = counts.open(Some(user));
+        let own = held.of_user().unwrap_or(0);
+        if own + weight > resource.share(counts.total().saturating_sub(own), nodes.max(1)) {
+            return Err(resource.refusal(user, own, weight));
+        }
+        held.resize(weight);
+        Ok(ShareGuard { connection: None, _held: Some(held) })
     }
 }
 
@@ -176,17 +164,6 @@ impl Drop for ShareGuard {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
             connection.watches.fetch_sub(1, Relaxed);
-        }
-        let Some(Taken { shares, resource, user, weight }) = &self.taken else { return };
-        let mut table = lock(&shares.0);
-        let Some(counts) = table.get_mut(resource) else { return };
-        counts.all -= *weight;
-        match counts.by_user.get_mut(user) {
-            Some(own) if *own > *weight => *own -= *weight,
-            _ => _ = counts.by_user.remove(user),
-        }
-        if counts.all == 0 {
-            table.remove(resource);
         }
     }
 }
@@ -230,7 +207,11 @@ mod tests {
             held.push(taken);
         }
         drop(held);
-        assert!(lock(&shares.0).is_empty());
+        assert!(lock(&shares.0).values().all(|counts| counts.total() == 0));
+        for shard in 10..100 {
+            shares.take("a", Resource::Waits(ShardId(shard)), 1, 1).unwrap();
+        }
+        assert_eq!(lock(&shares.0).len(), 1, "unused resources are forgotten");
     }
 
     #[test]

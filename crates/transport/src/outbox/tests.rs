@@ -116,7 +116,7 @@ fn two_users_leave_buffers_to_a_third() {
         all.assign(held, None);
     }
     assert_eq!(all.bytes(), 254 * MIB);
-    assert_eq!(all.total_of("a").load(Relaxed), 0);
+    assert_eq!(all.bytes.open(Some("a")).of_user(), Some(0));
 }
 
 #[tokio::test]
