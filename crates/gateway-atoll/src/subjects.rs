@@ -351,10 +351,12 @@ impl Reader {
         }
     }
 
-    /// Reports a missing permission. Other failures end the stream, as does this one for a client
-    /// that would skip the frame, unless a missing or failed response tells it.
+    /// Reports a missing permission or a refused subscription. Other failures end the stream, as do
+    /// these for a client that would skip the frame, unless a missing or failed response tells it.
     fn deny(&self, subscription: u64, reply: &str, failure: Failure) -> Result<(), Failure> {
-        if failure.code != Code::PermissionDenied || (!self.reads_denied && reply.is_empty()) {
+        let is_denial = failure.code == Code::PermissionDenied
+            || (failure.code == Code::Overloaded && subscription != STREAM);
+        if !is_denial || (!self.reads_denied && reply.is_empty()) {
             return Err(failure);
         }
         let (reply, reason) = (reply.to_owned(), failure.message);
@@ -396,9 +398,12 @@ impl Reader {
         }
         let (subscriber, queue) =
             (self.subscriber.clone(), self.login.queue_group(&pattern, queue));
-        let subscription =
-            self.connection.subscribe(pattern, queue.as_deref(), subscriber, &number.to_string());
-        self.subscriptions.insert(number, subscription);
+        let name = number.to_string();
+        let added = self.connection.subscribe(pattern, queue.as_deref(), subscriber, &name);
+        match added {
+            Ok(subscription) => _ = self.subscriptions.insert(number, subscription),
+            Err(failure) => self.deny(number, "", failure)?,
+        }
         Ok(())
     }
 }

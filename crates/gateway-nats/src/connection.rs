@@ -455,7 +455,10 @@ impl Connection {
         }
         let (subscriber, queue) =
             (self.subscriber.clone(), self.login.queue_group(&pattern, queue));
-        let subscription = self.connection.subscribe(pattern, queue.as_deref(), subscriber, name);
+        let added = self.connection.subscribe(pattern, queue.as_deref(), subscriber, name);
+        let Ok(subscription) = added else {
+            return self.send("-ERR 'maximum subscriptions exceeded'\r\n");
+        };
         // It may be the deliver subject of a push consumer.
         self.subjects.lookups.add(subscription.interest.pattern.as_str());
         self.subscriptions.insert(name.into(), subscription);

@@ -11,7 +11,8 @@ use super::matches::Matches;
 /// A node of the trie. Wildcards have their own nodes, so a walk visits each at most once.
 #[derive(Debug)]
 pub(super) struct TokenNode<S> {
-    exact: BTreeMap<Box<str>, TokenNode<S>>,
+    /// Boxed, because a map with one child allocates room for eleven.
+    exact: BTreeMap<Box<str>, Box<TokenNode<S>>>,
     /// The child for `*`.
     any: Option<Box<TokenNode<S>>>,
     /// Patterns that end here.
@@ -89,7 +90,7 @@ impl<S: Clone> TokenNode<S> {
     pub(super) fn find(&self, subject: &str, found: &mut Matches<S>) {
         self.rest.add_to(found);
         let (token, behind) = split(subject);
-        for next in [self.exact.get(token), self.any.as_deref()].into_iter().flatten() {
+        for next in [self.exact.get(token), self.any.as_ref()].into_iter().flatten() {
             match behind {
                 Some(behind) => next.find(behind, found),
                 None => next.here.add_to(found),

@@ -22,6 +22,7 @@ use super::peer_message::PeerMessage;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 use crate::diagnostics::{Api, Record, RequestKind, Requester};
+use crate::mutex::lock;
 
 /// Size of a connection's match cache, in subjects.
 const MATCH_CACHE_SIZE: usize = 512;
@@ -112,18 +113,25 @@ impl SubjectConnection {
     }
 
     /// Adds a subscription. `name` is the subscriber's id for it.
+    ///
+    /// # Errors
+    /// `Overloaded` if the node or the user has no memory for it.
     pub fn subscribe(
         &mut self,
         pattern: Pattern,
         queue: Option<&str>,
         subscriber: Arc<dyn Subscriber>,
         name: &str,
-    ) -> Arc<Subscription> {
+    ) -> Result<Arc<Subscription>, Failure> {
         let interest = Interest { pattern: pattern.clone(), queue: queue.map(Into::into) };
+        let user = self.requester.as_ref().and_then(|(it, _)| it.user_with_share());
+        let held = lock(&self.subjects.memory).take(user, &interest, name)?;
         let make = |id| Arc::new(Subscription::new(id, subscriber, name, interest));
         self.has_new = true;
         let due = &mut self.outgoing.peers_due;
-        self.subjects.subscribe(pattern, queue, make, due)
+        let subscription = self.subjects.subscribe(pattern, queue, make, due);
+        lock(&self.subjects.memory).by_id.insert(subscription.id(), held);
+        Ok(subscription)
     }
 
     /// Waits until all peers know this connection's subscriptions (SUBJECT-5).

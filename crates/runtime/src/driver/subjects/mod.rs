@@ -21,10 +21,11 @@ mod message_ttls;
 mod peer;
 mod peer_message;
 mod subscription;
+mod subscription_memory;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use atoll_base::NodeId;
@@ -42,6 +43,8 @@ pub use self::copies::Copies;
 pub use self::events::Event;
 pub(crate) use self::peer::SubjectLinks;
 pub use self::subscription::{Subscriber, Subscription};
+use self::subscription_memory::SubscriptionMemory;
+use crate::mutex::lock;
 
 /// How long a flush waits for peers.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,6 +57,7 @@ const INTERESTS_PER_FRAME: usize = 1000;
 #[derive(Default)]
 pub struct Subjects {
     table: RwLock<Table<Arc<Subscription>>>,
+    memory: Mutex<SubscriptionMemory>,
     /// Incremented when the table or the peers change, to invalidate cached matches.
     version: AtomicU64,
     peers: RwLock<Vec<(NodeId, Arc<Outbox>)>>,
@@ -156,6 +160,7 @@ impl Subjects {
     ) {
         let mut table = self.write();
         for id in ids {
+            lock(&self.memory).by_id.remove(&id);
             let change = table.unsubscribe(id);
             self.notify_peers(&table, change, due);
         }

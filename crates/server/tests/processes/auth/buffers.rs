@@ -1,9 +1,11 @@
-//! A user's share of the buffers of subjects.
+//! A user's share of subscriptions and their buffers.
 
+use atoll_transport::limits::READS_DENIED;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;
 use atoll_wire::v1 as pb;
 use futures_util::{StreamExt as _, stream};
-use pb::subjects_request::{Flush, Frame, Subscribe};
+use pb::subjects_request::{Flush, Frame, Subscribe, Unsubscribe};
+use pb::subjects_response::Frame as Answer;
 
 use super::grpc::Caller;
 use super::{LONG, enable};
@@ -43,4 +45,37 @@ async fn stalled_subscribers_of_one_user_leave_buffers_to_others() {
     })
     .await;
     drop(stalled);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_user_leaves_subscriptions_to_others() {
+    // So many patterns of 500 tokens are the share of one user.
+    const SHARE: u64 = 1854;
+    let nodes = Nodes::start(1).await;
+    enable(&nodes.cluster).await;
+    let app = Caller::log_in(&nodes.cluster.client_address(1), "app").await;
+    let pattern = ["a"; 500].join(".");
+    let subscribe = |subscription| {
+        Frame::Subscribe(Subscribe { subscription, pattern: pattern.clone(), ..Default::default() })
+    };
+    let mut frames: Vec<_> = (1..=SHARE + 1).map(subscribe).collect();
+    frames.push(Frame::Unsubscribe(Unsubscribe { subscription: 1 }));
+    frames.extend([subscribe(SHARE + 2), Frame::Flush(Flush { flush: 1 })]);
+    let frames = frames.into_iter().map(|frame| pb::SubjectsRequest { frame: Some(frame) });
+    let mut request = app.request(stream::iter(frames).chain(stream::pending()));
+    request.metadata_mut().insert(READS_DENIED, 1_u16.into());
+    let opened = SubjectsClient::new(app.channel.clone()).open(request).await;
+    let mut responses = opened.unwrap().into_inner();
+    let mut refused = Vec::new();
+    while let Some(Answer::Denied(denied)) = responses.message().await.unwrap().unwrap().frame {
+        assert!(denied.reason.contains("subscriptions of user app"), "{}", denied.reason);
+        refused.push(denied.subscription);
+    }
+    assert_eq!(refused, [SHARE + 1]);
+
+    let mut guest = Nats::connect(&nodes.addresses[0], "guest").await;
+    let own = pattern.replace('a', "b");
+    guest.subscribe(&own, "own").await;
+    guest.send(&format!("PUB {own} 1\r\nx")).await;
+    assert!(guest.try_next("own").await.is_some());
 }
