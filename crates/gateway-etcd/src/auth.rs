@@ -242,7 +242,8 @@ impl Etcd {
 
 async fn hash<T>(request: &Request<T>, text: String) -> Result<Password, Status> {
     let hash = move || password::hash(&Secret::new(text));
-    login_of(request)?.access().hash(hash).await.flatten().map_err(refused)
+    let login = login_of(request)?;
+    login.access().hash(&login.user().unwrap_or_default(), hash).await.flatten().map_err(refused)
 }
 
 fn refused(failure: Failure) -> Status {

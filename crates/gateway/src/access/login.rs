@@ -344,7 +344,10 @@ impl Login {
             (stored.stamp, user.to_owned(), self.access().verified.clone());
         if given.expose().len() <= password::BYTES_MAX
             && (verified.contains(user, &given, &stored)
-                || self.access().hash(move || verified.verify(&name, &given, &stored)).await?)
+                || self
+                    .access()
+                    .hash(user, move || verified.verify(&name, &given, &stored))
+                    .await?)
         {
             return Ok(Token::new(user, stamp).sign(key));
         }
@@ -359,9 +362,14 @@ impl Login {
     pub async fn authenticate_in_turn(&self, user: &str, given: Secret) -> Result<Secret, Failure> {
         let access = self.access();
         let is_known = |it: &UserRecord| access.verified.contains(user, &given, &it.password);
-        let _turn = match access.auth()?.users.get(user).is_some_and(is_known) {
-            true => None,
-            false => Some(access.nats_hashes.acquire().await),
+        let _turn = loop {
+            if access.auth()?.users.get(user).is_some_and(is_known) {
+                break None;
+            }
+            match access.nats_shares.take(user) {
+                Ok(share) => break Some((share, access.nats_hashes.acquire().await)),
+                Err(_) => tokio::time::sleep(OVERLOAD_PAUSE).await,
+            }
         };
         loop {
             match self.authenticate(user, given.clone()).await {

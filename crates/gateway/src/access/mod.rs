@@ -22,6 +22,7 @@ pub mod grpc;
 pub mod http;
 mod leases;
 mod login;
+mod login_shares;
 mod own_password;
 mod quotas;
 mod session;
@@ -48,6 +49,7 @@ pub use self::confirm::Stage;
 use self::floor::Floor;
 pub use self::leases::in_order;
 pub use self::login::{Login, Remote};
+use self::login_shares::LoginShares;
 pub use self::session::{SessionAccess, Verdict};
 use self::verified::Verified;
 pub use self::viewer::Viewer;
@@ -78,6 +80,8 @@ pub struct Access {
     hashes_admitted: Semaphore,
     hashes_running: Arc<Semaphore>,
     nats_hashes: Semaphore,
+    hash_shares: LoginShares,
+    nats_shares: LoginShares,
     verified: Arc<Verified>,
     audit: Audit,
 }
@@ -113,6 +117,8 @@ impl Access {
             hashes_admitted: Semaphore::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
             hashes_running: Arc::new(Semaphore::new(HASHES_RUNNING_MAX)),
             nats_hashes: Semaphore::new(NATS_HASHES_MAX),
+            hash_shares: LoginShares::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
+            nats_shares: LoginShares::new(NATS_HASHES_MAX),
             verified: Arc::new(Verified::new()),
             audit: Audit::new(registry),
         })
@@ -150,11 +156,13 @@ impl Access {
         merged.users.entry(name.to_owned()).or_insert_with(|| auth.rights_of(user).into()).clone()
     }
 
-    /// Hashes a password on a worker thread, or fails with `Overloaded`.
+    /// Hashes the password of `user` on a worker thread, or fails with `Overloaded`.
     pub async fn hash<T: Send + 'static>(
         &self,
+        user: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
+        let _share = self.hash_shares.take(user)?;
         let _admitted = self.hashes_admitted.try_acquire().map_err(|_| {
             let text =
                 format!("login refused: {HASHES_WAITING_MAX} are waiting, which is the limit");

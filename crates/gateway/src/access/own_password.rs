@@ -21,7 +21,7 @@ impl Login {
             }
             _ => failure,
         })?;
-        let password = access.hash(move || password::hash(&new)).await??;
+        let password = access.hash(&user, move || password::hash(&new)).await??;
         // This node may have missed that an administrator has replaced the password.
         if access.client.auth().await?.user(&user)?.password != known.user(&user)?.password {
             let text = "password not changed: it was replaced meanwhile";
