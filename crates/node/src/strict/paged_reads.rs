@@ -4,12 +4,14 @@
 //! revision of such a read, it keeps a view of the engine from before, and serves the following
 //! pages from that view. Any other read at the compacted revision is refused as usual.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use atoll_base::ordkey::{Direction, successor};
 use atoll_base::{Failure, Revision, Time};
+use atoll_cluster::CallerId;
 use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery, StateMachine};
 use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
@@ -18,10 +20,11 @@ use crate::turn::TurnContext;
 
 /// How long a reader may take to ask for the next page.
 const NEXT_PAGE_WITHIN: Duration = Duration::from_secs(10);
-/// Beyond this number, the oldest read is forgotten; if possible, one that needs no view.
+/// Beyond this number, the caller with the most reads loses one.
 const READS_MAX: usize = 64;
 
 struct PagedRead {
+    origin: CallerId,
     revision: Revision,
     direction: Direction,
     /// Where the next page begins or, in descending order, ends.
@@ -38,6 +41,7 @@ impl PagedReads {
     /// Reads a page. Returns the visited bytes too.
     pub(crate) fn read(
         &mut self,
+        origin: CallerId,
         state_machine: &StateMachine,
         query: &RangeQuery,
         turn: &TurnContext,
@@ -59,13 +63,25 @@ impl PagedReads {
             && let Some(next) = continuation(query, page)
         {
             if self.0.len() == READS_MAX {
-                self.0.remove(self.0.iter().position(|it| it.view.is_none()).unwrap_or(0));
+                self.forget_one();
             }
             let (next, until) = (Bytes::copy_from_slice(next), turn.now.after(NEXT_PAGE_WITHIN));
             let (revision, direction) = (page.revision, query.direction);
-            self.0.push_back(PagedRead { revision, direction, next, until, view });
+            self.0.push_back(PagedRead { origin, revision, direction, next, until, view });
         }
         (found, visited)
+    }
+
+    /// Forgets the oldest read of the caller that has the most; if possible, one that needs no view.
+    fn forget_one(&mut self) {
+        let mut counts = BTreeMap::<CallerId, usize>::new();
+        for read in &self.0 {
+            *counts.entry(read.origin).or_default() += 1;
+        }
+        let rank = |read: &PagedRead| (Reverse(counts[&read.origin]), read.view.is_some());
+        if let Some(place) = (0..self.0.len()).min_by_key(|place| rank(&self.0[*place])) {
+            self.0.remove(place);
+        }
     }
 
     /// The `revisions` were compacted by entries whose writes are not yet in the engine.
@@ -97,4 +113,24 @@ fn continuation<'a>(query: &RangeQuery, page: &'a RangePage) -> Option<&'a Bytes
     let is_full = query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
     let only_counts = query.count_only || (query.count_total && is_full);
     if only_counts { page.uncounted.as_ref() } else { page.more.as_ref() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caller_with_the_most_reads_loses_its_oldest() {
+        let read = |(origin, revision)| PagedRead {
+            origin: CallerId(origin),
+            revision: Revision(revision),
+            direction: Direction::Forward,
+            next: Bytes::new(),
+            until: Time::ZERO,
+            view: None,
+        };
+        let mut reads = PagedReads([(1, 1), (2, 2), (2, 3)].map(read).into());
+        reads.forget_one();
+        assert_eq!(Vec::from_iter(reads.0.iter().map(|it| it.revision.0)), [1, 3]);
+    }
 }
