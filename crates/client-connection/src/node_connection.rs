@@ -38,7 +38,7 @@ pub use self::watch::{WatchItem, WatchStream};
 use self::slots::{Notice, Slot, Slots};
 use super::ids::random;
 use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
-use super::observer::{Attempt, StageTimes};
+use super::observer::{Attempt, CallMemory, StageTimes};
 use super::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
@@ -185,8 +185,9 @@ impl NodeConnection {
 
     /// Starts a watch or an election observation. The first item reports its start or an error.
     pub fn watch(&self, request: CallSpec) -> Result<WatchStream, Failure> {
-        let feed = Arc::new(watch::WatchFeed::new(self.shared.limits.watch_bytes_max));
         let shard = request.shard;
+        let memory = CallMemory::current().watching(shard);
+        let feed = Arc::new(watch::WatchFeed::new(self.shared.limits.watch_bytes_max, memory));
         let id = self.shared.enqueue(request, Slot::Watch { feed: Arc::clone(&feed), shard })?;
         self.shared.watch_started.notify_one();
         let _handle = WatchHandle { shared: Arc::clone(&self.shared), id, shard };

@@ -1,10 +1,17 @@
 //! Lets a node see the requests that its internal client sends for one call of a gateway.
 
+use std::fmt::Debug;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_base::{Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 pub use atoll_wire::v1::StageTimes;
+
+/// The first and the longest pause of a stream that waits for memory.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The result of one attempt.
 pub type Response = Result<ResponseBody, Failure>;
@@ -22,6 +29,19 @@ pub trait Observer: Send + Sync {
         None
     }
 
+    /// Whether the call may take so many more bytes of events or messages for its client.
+    fn has_room(&self, _bytes: usize, _fetch: Fetch) -> bool {
+        true
+    }
+
+    /// Counts bytes that wait for the call's client.
+    fn hold(&self, _bytes: usize) -> HeldBytes {
+        HeldBytes::default()
+    }
+
+    /// The call watches this shard.
+    fn on_watch(&self, _shard: ShardId) {}
+
     /// An attempt has ended. It has no response if it was cancelled.
     fn on_end(&self, response: Option<&Response>, stages: StageTimes);
 
@@ -34,6 +54,85 @@ pub trait Observer: Send + Sync {
     /// The user against whose shares of a shard the commands count.
     fn limited_user(&self) -> Option<Arc<str>> {
         None
+    }
+}
+
+/// How a stream gets its events or messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fetch {
+    /// It reads them ahead of its client.
+    Ahead,
+    /// They are pushed into a queue that has a small limit of its own.
+    Pushed,
+}
+
+/// Bytes that count against a node's memory for responses until this is dropped.
+#[derive(Debug, Default)]
+pub struct HeldBytes {
+    _guard: Option<AssertUnwindSafe<Box<dyn Debug + Send + Sync>>>,
+}
+
+/// The memory of one call of a gateway. Outside such a call it counts nothing and has no limit.
+#[derive(Clone, Default)]
+pub struct CallMemory(Option<Arc<dyn Observer>>);
+
+impl HeldBytes {
+    /// Wraps the guard that releases the bytes.
+    pub fn new(guard: impl Debug + Send + Sync + 'static) -> Self {
+        Self { _guard: Some(AssertUnwindSafe(Box::new(guard))) }
+    }
+}
+
+impl CallMemory {
+    /// That of the call which the current task serves.
+    #[must_use]
+    pub fn current() -> Self {
+        Self(current())
+    }
+
+    /// Counts against the keyspace of this shard from now on.
+    #[must_use]
+    pub fn watching(self, shard: ShardId) -> Self {
+        self.0.as_ref().inspect(|it| it.on_watch(shard));
+        self
+    }
+
+    /// Runs `work` as a part of the call.
+    pub fn scope<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        observed(self.0.clone(), work)
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns [`Observer::has_room`].
+    #[must_use]
+    pub fn has_room(&self, bytes: usize, fetch: Fetch) -> bool {
+        self.0.as_ref().is_none_or(|it| it.has_room(bytes, fetch))
+    }
+
+    /// Counts bytes, with or without room for them.
+    #[must_use]
+    pub fn hold(&self, bytes: usize) -> HeldBytes {
+        self.0.as_ref().map(|it| it.hold(bytes)).unwrap_or_default()
+    }
+
+    /// Waits for room to read so many bytes ahead, and counts them. So only as many of the waiting
+    /// streams read again as there is memory for. Cancel safe: yes.
+    pub async fn reserve(&self, bytes: usize) -> HeldBytes {
+        let mut pause = PAUSE_MIN;
+        while !self.has_room(bytes, Fetch::Ahead) {
+            tokio::time::sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+        self.hold(bytes)
+    }
+}
+
+impl Debug for CallMemory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CallMemory").finish_non_exhaustive()
     }
 }
 

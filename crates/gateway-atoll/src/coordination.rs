@@ -246,7 +246,8 @@ impl coordination_server::Coordination for Services {
         let mut observation = keyspace.election(request.into_inner().lock).observe();
         let changes = streaming::spawn(end, |out| async move {
             loop {
-                out.send(encode_observed(observation.next().await.map_err(refused)?)).await?;
+                let leadership = observation.next().await.map_err(refused)?;
+                out.send_and_pause(encode_observed(leadership)).await?;
             }
         });
         let heartbeat = pb::ObserveResponse { heartbeat: true, leadership: None };

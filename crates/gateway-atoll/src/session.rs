@@ -428,6 +428,11 @@ impl Session {
             Ok(ResponseBody::Command(Reply::Lock(_)) | ResponseBody::Stream(_)) => {
                 lock(&self.long).waits.remove(&answer.id).is_none()
             }
+            // There was no memory for a batch. The shard keeps the watch, and may send further
+            // batches, until the client cancels it and resumes with another one.
+            Err(failure) if failure.code == Code::Overloaded && self.is_watching(answer.id) => {
+                false
+            }
             Ok(ResponseBody::WatchCompacted { .. }) | Err(_) => {
                 let mut long = lock(&self.long);
                 long.cancels.remove(&answer.id);
@@ -436,6 +441,10 @@ impl Session {
             }
             Ok(_) => true,
         }
+    }
+
+    fn is_watching(&self, call: u64) -> bool {
+        lock(&self.long).watches.get(&call).is_some_and(|it| it.is_established)
     }
 
     fn too_many(&self, what: &str) -> Failure {

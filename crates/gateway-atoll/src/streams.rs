@@ -10,15 +10,13 @@ mod worker_state;
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_base::{Code, Failure, Happened};
-use atoll_client::observer::inherited;
+use atoll_client::observer::{CallMemory, Fetch, inherited};
 use atoll_client::{Appended, Consumer, Delivery, Keyspace, MessageReader, StreamPosition};
 use atoll_cluster::ReadFrom;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
-use atoll_gateway::streaming::{
-    self, Answers, Responder, STREAM_QUEUE, heartbeat_interval, with_heartbeats,
-};
+use atoll_gateway::streaming::{self, Answers, Responder, heartbeat_interval, with_heartbeats};
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_state_machine::{DeliveryId, StreamOp, Token};
 use atoll_transport::call::{
@@ -31,7 +29,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use pb::stream_consume_request::Request as IncomingCall;
 use pb::stream_pause_request::End;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
@@ -40,6 +38,8 @@ use super::kv::{invalid, keyspace_of, refused};
 
 /// Acknowledgements of one call that are in progress at a time.
 const SETTLING_MAX: usize = 1024;
+/// The usual size of a full page of messages.
+const PAGE_BYTES: usize = 1 << 20;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
 /// The default and the least time after which a silent worker counts as crashed.
@@ -325,19 +325,17 @@ impl streams_server::Streams for Services {
         let awaited = Awaited::Stream(keyspace.name().to_owned(), join.stream.clone());
         let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
         let consumer = start(&keyspace, join).await.map_err(refused)?;
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let responses = (sender.clone(), confirms);
-        let serves = consume(consumer, held, requests, responses, self.stop.clone());
-        let task = spawn(Scope::Isolated, async move {
+        let stop = self.stop.clone();
+        let responses = streaming::spawn_to_end(|out| async move {
             let _silence_limit = silence_limit;
             tokio::select! {
-                () = serves => {}
+                () = consume(consumer, held, requests, (&out, confirms), stop) => {}
                 // Nothing can be handed back: the messages go to others when the worker's lease ends.
-                failure = cut_off => drop(sender.send(Err(refused(failure))).await),
+                failure = cut_off => out.fail(refused(failure)).await,
             }
         });
         let heartbeat = pb::StreamConsumeResponse::default();
-        Ok(with_heartbeats(streaming::responses_of(task, answers), interval, heartbeat))
+        Ok(with_heartbeats(responses, interval, heartbeat))
     }
 }
 
@@ -347,9 +345,15 @@ async fn send_messages(
     mut left: u64,
     out: Responder<pb::StreamReadResponse>,
 ) -> Result<(), Status> {
+    let memory = CallMemory::current();
     while left > 0
         && let Some(page) = reader.next_page().await
     {
+        let is_refused = page.as_ref().is_err_and(|failure| failure.code == Code::Overloaded);
+        if is_refused && !memory.has_room(PAGE_BYTES, Fetch::Ahead) {
+            drop(memory.reserve(PAGE_BYTES).await);
+            continue;
+        }
         let (mut page, resume) = page.map_err(refused)?;
         let count = usize::try_from(left).unwrap_or(usize::MAX);
         let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
@@ -359,7 +363,7 @@ async fn send_messages(
         let position = reader.position().zip(partition).map(|(it, at)| it.with(at, resume));
         let position = position.map(|it| it.to_string()).unwrap_or_default();
         let page = atoll_transport::call::encode_messages(page, resume);
-        out.send(pb::StreamReadResponse { partition, position, ..page }).await?;
+        out.send_and_pause(pb::StreamReadResponse { partition, position, ..page }).await?;
     }
     Ok(())
 }
@@ -413,19 +417,18 @@ async fn consume(
     mut consumer: Consumer,
     mut held: Deliveries,
     mut requests: Streaming<pb::StreamConsumeRequest>,
-    (sender, confirms): (mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>, bool),
+    (sender, confirms): (&Responder<pb::StreamConsumeResponse>, bool),
     stop: watch::Receiver<bool>,
 ) {
     let stopped = atoll_gateway::deadline::stopped(stop);
     tokio::pin!(stopped);
 
     let mut settling = FuturesOrdered::new();
-    let sender = &sender;
     let confirm = |one| async move {
         let answer = pb::StreamConsumeResponse { confirmations: vec![one], deliveries: vec![] };
         if confirms {
             // The loop notices a closed call.
-            let _ = sender.send(Ok(answer)).await;
+            let _ = sender.send(answer).await;
         }
     };
     let mut has_gap = false;
@@ -437,7 +440,7 @@ async fn consume(
                 Some(Ok(mut delivery)) => {
                     let answer = encode(&mut delivery);
                     held.insert(delivery).await;
-                    if sender.send(Ok(answer)).await.is_err() {
+                    if sender.send(answer).await.is_err() {
                         break (true, None);
                     }
                 }
@@ -479,7 +482,7 @@ async fn consume(
     }
     let report = async {
         if let Some(status) = status {
-            let _ = sender.send(Err(status)).await;
+            sender.fail(status).await;
         }
     };
     if is_broken || has_gap {

@@ -17,6 +17,7 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{CallContext, Etcd, VERSION};
@@ -230,7 +231,7 @@ impl maintenance_server::Maintenance for Etcd {
                 let _ = sender.send(Err(status)).await;
             }
         });
-        Ok(responses_of(task, answers))
+        Ok(responses_of(task, ReceiverStream::new(answers)))
     }
 
     async fn move_leader(

@@ -3,16 +3,20 @@
 //! Limits and key order are pushed down to the state machine. Other sort orders and filters read
 //! the whole range, as in etcd, except that a limit without a sort order is applied first.
 
+use std::time::Duration;
+
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
+use atoll_runtime::diagnostics::ResponseMemory;
 use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
 use super::CallContext;
 use super::page_counts::RangeCount;
@@ -21,6 +25,9 @@ use super::page_counts::RangeCount;
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// Each range of several pages holds up to that size, so only a few are read at a time.
 static LARGE_READS: Semaphore = Semaphore::const_new(2);
+/// How long a large range waits for other responses to be sent, and how often it checks.
+const MEMORY_WAIT: Duration = Duration::from_secs(5);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// A read restarts if history is compacted between its pages.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -189,6 +196,7 @@ impl Plan {
             let (_, page) = ask(call, query, Consistency::Linearizable).await?;
             bytes += page.kvs.iter().map(KeyValue::cost).sum::<u64>();
             next = self.add_page(&mut found, page, bytes)?;
+            wait_for_memory(bytes).await?;
         }
         let is_counted_apart = self.query.limit.is_some() || self.query.count_only;
         if let Some(count) = known_count {
@@ -322,6 +330,17 @@ pub(super) fn rest_of(query: &RangeQuery, at: Revision, key: Bytes) -> RangeQuer
     match query.direction {
         Direction::Forward => RangeQuery { start: key, ..query },
         Direction::Backward => RangeQuery { end: KeyEnd::Until(successor(&key)), ..query },
+    }
+}
+
+/// Waits a while until the node has memory for a response of this size.
+async fn wait_for_memory(bytes: u64) -> Result<(), Failure> {
+    let end = Instant::now() + MEMORY_WAIT;
+    loop {
+        match ResponseMemory::check_growth(bytes as usize) {
+            Err(_) if Instant::now() < end => sleep(MEMORY_CHECK_INTERVAL).await,
+            result => return result,
+        }
     }
 }
 

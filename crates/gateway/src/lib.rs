@@ -27,7 +27,6 @@ pub mod in_flight;
 mod json;
 mod keyspace_name;
 pub mod method;
-mod paused_call;
 pub mod peer_port;
 pub mod recorded;
 pub mod response;

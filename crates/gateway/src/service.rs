@@ -26,7 +26,6 @@ use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
 use super::keyspace_name::KeyspaceName;
-use super::paused_call::{may_pause, with_pauses};
 use super::response::{OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, answer};
@@ -149,7 +148,6 @@ impl Service {
         let record = recorded::begin(requester.clone(), &request);
         let observed = record.map(|(record, scope)| ObservedCall::new(record, scope));
         let counter = ResponseCounter(observed.clone());
-        let pausing = observed.as_ref().filter(|it| may_pause(it, request.uri().path())).cloned();
         let reservation = CallReservation::default();
         let access = &self.remote.access;
         let budget =
@@ -162,10 +160,6 @@ impl Service {
             self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
         } else {
             self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
-        };
-        let call = match pausing {
-            Some(observed) => with_pauses(call, observed),
-            None => call,
         };
         let response = async move {
             let _reservation = reservation;

@@ -4,8 +4,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure};
-use atoll_client::observer::inherited;
+use atoll_client::observer::{CallMemory, HeldBytes, inherited};
 use atoll_runtime::spawn::Scope;
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -20,13 +21,41 @@ const HEARTBEAT_MS_MIN: u64 = 100;
 /// The responses of a streaming call.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Sends the responses of one call.
-pub struct Responder<T>(mpsc::Sender<Result<T, Status>>);
+/// Sends the responses of one call. They count against the memory for responses while they wait.
+pub struct Responder<T> {
+    sender: mpsc::Sender<Queued<T>>,
+    memory: CallMemory,
+}
 
-impl<T> Responder<T> {
+type Queued<T> = Result<(T, HeldBytes), Status>;
+
+impl<T: Message> Responder<T> {
     /// Sends a response. Fails if the caller is gone.
     pub async fn send(&self, response: T) -> Result<(), Status> {
-        self.0.send(Ok(response)).await.map_err(|_| Status::cancelled("the caller is gone"))
+        let held = self.memory.hold(response.encoded_len());
+        let sent = self.sender.send(Ok((response, held))).await;
+        sent.map_err(|_| Status::cancelled("the caller is gone"))
+    }
+
+    /// As `send`, and then waits until there is memory for another such response. The producer must
+    /// hold no counted memory, as a watch does, or it could wait for itself.
+    pub async fn send_and_pause(&self, response: T) -> Result<(), Status> {
+        let bytes = response.encoded_len();
+        self.send(response).await?;
+        drop(self.memory.reserve(bytes).await);
+        Ok(())
+    }
+}
+
+impl<T> Responder<T> {
+    /// Ends the call with an error, unless the caller is gone.
+    pub async fn fail(&self, status: Status) {
+        let _ = self.sender.send(Err(status)).await;
+    }
+
+    /// Waits until the caller is gone. Cancel safe: yes.
+    pub async fn closed(&self) {
+        self.sender.closed().await;
     }
 }
 
@@ -35,30 +64,41 @@ pub fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + Send + 
     stopped: impl Future<Output = Status> + Send + 'static,
     produce: impl FnOnce(Responder<T>) -> F,
 ) -> Response<Answers<T>> {
-    let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-    let producing = inherited(produce(Responder(sender.clone())));
-    let task = atoll_runtime::spawn::spawn(Scope::Isolated, async move {
-        let ended = tokio::select! {
-            ended = producing => ended,
-            () = sender.closed() => return,
-            status = stopped => Err(status),
-        };
-        if let Err(status) = ended {
-            let _ = sender.send(Err(status)).await;
+    spawn_to_end(|out| {
+        let own = Responder { sender: out.sender.clone(), memory: out.memory.clone() };
+        let producing = inherited(produce(own));
+        async move {
+            let ended = tokio::select! {
+                ended = producing => ended,
+                () = out.closed() => return,
+                status = stopped => Err(status),
+            };
+            if let Err(status) = ended {
+                out.fail(status).await;
+            }
         }
-    });
-    responses_of(task, answers)
+    })
+}
+
+/// Runs `produce` in a task, also after the caller is gone.
+pub fn spawn_to_end<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
+    produce: impl FnOnce(Responder<T>) -> F,
+) -> Response<Answers<T>> {
+    let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+    let producing = produce(Responder { sender, memory: CallMemory::current() });
+    let task = atoll_runtime::spawn::spawn(Scope::Isolated, producing);
+    responses_of(task, ReceiverStream::new(answers).map(|it| it.map(|(response, _held)| response)))
 }
 
 /// The responses that an isolated task sends, followed by an error if the task panics. Without
 /// that error, the responses before the panic would look complete.
 pub fn responses_of<T: Send + 'static>(
     task: tokio::task::JoinHandle<()>,
-    answers: mpsc::Receiver<Result<T, Status>>,
+    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Response<Answers<T>> {
     let panic = futures_util::stream::once(task).filter_map(Result::err);
     let panic = panic.map(|_| Err(Status::internal("the call panicked; see the node's log")));
-    Response::new(Box::pin(ReceiverStream::new(answers).chain(panic)))
+    Response::new(Box::pin(answers.chain(panic)))
 }
 
 /// Reads a request's interval of heartbeats; 0 asks for none.

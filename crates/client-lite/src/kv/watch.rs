@@ -20,6 +20,7 @@ use atoll_api::{Event, PartKey};
 use atoll_base::{Code, Failure, KeyspaceId, NodeId, Revision, Role, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
+use atoll_client_connection::observer::{HeldBytes, inherited};
 use atoll_cluster::call::Call;
 use atoll_cluster::watch_position::WatchPosition;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
@@ -60,6 +61,9 @@ enum From {
 
 /// Keys that are watched from one revision, and the shard id that they are reported under.
 type Part = (ShardId, Keys, Option<Revision>);
+
+/// A response in the consumer's queue. Inside a node, it counts against the memory for responses.
+type Queued = Result<(WatchResponse, HeldBytes), Failure>;
 
 impl From {
     /// Divides `keys`, which lie in `shards`.
@@ -263,7 +267,7 @@ impl WatchBuilder {
                 on_started: Some(on_started),
                 deadline,
             };
-            tasks.spawn(task.run());
+            tasks.spawn(inherited(task.run()));
             starting.push((shard, started));
         }
         let mut from = BTreeMap::new();
@@ -272,13 +276,16 @@ impl WatchBuilder {
             from.insert(shard, started.await.unwrap_or_else(ended)?);
         }
         let position = from.iter().map(|(shard, revision)| (*shard, *revision)).collect();
-        Ok(Watch { receiver, from, position, progress: self.spec.progress, _tasks: tasks })
+        let held = HeldBytes::default();
+        Ok(Watch { receiver, held, from, position, progress: self.spec.progress, _tasks: tasks })
     }
 }
 
 /// A running watch. Dropping it cancels it.
 pub struct Watch {
-    receiver: mpsc::Receiver<Result<WatchResponse, Failure>>,
+    receiver: mpsc::Receiver<Queued>,
+    /// Counts the last response until the consumer asks for the next.
+    held: HeldBytes,
     from: BTreeMap<ShardId, Revision>,
     position: WatchPosition,
     /// Whether the consumer wants progress notifications.
@@ -297,13 +304,17 @@ impl Watch {
     /// Cancel safe: yes.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Failure>> {
         loop {
-            let next = self.receiver.recv().await;
-            let Some(Ok(changes)) = &next else { return next };
+            self.held = HeldBytes::default();
+            let (changes, held) = match self.receiver.recv().await? {
+                Ok(queued) => queued,
+                Err(failure) => return Some(Err(failure)),
+            };
+            self.held = held;
             // The first response of a shard that was split off tells `from_each` where to resume.
             let is_known = self.position.revisions().contains_key(&changes.shard);
             self.position.advance(changes.shard, changes.through.next());
             if !changes.events.is_empty() || self.progress == Include::Yes || !is_known {
-                return next;
+                return Some(Ok(changes));
             }
         }
     }
@@ -330,7 +341,7 @@ struct ShardWatch {
     keys: Keys,
     /// `from` is always the next revision to deliver, once it is known.
     spec: WatchSpec,
-    sender: mpsc::Sender<Result<WatchResponse, Failure>>,
+    sender: mpsc::Sender<Queued>,
     /// Reports the result of the first start; `None` afterwards.
     on_started: Option<oneshot::Sender<Result<Revision, Failure>>>,
     deadline: Instant,
@@ -339,7 +350,8 @@ struct ShardWatch {
 /// The reason why a watch stream on one connection ended.
 enum End {
     /// The buffer overflowed, or the local replica can take over: restart after the last event.
-    Again,
+    /// Inside a node, memory may be reserved for the next batch.
+    Again(Option<HeldBytes>),
     /// The node rejected the watch, or the connection failed.
     Failed(Failure),
     /// The [`Watch`] was dropped.
@@ -376,10 +388,12 @@ impl ShardWatch {
     async fn follow(&mut self) -> Result<(), Failure> {
         let (mut call, mut pause) = (Call::read(), Duration::ZERO);
         let mut has_failed_locally = false;
+        let mut reserved = None;
         loop {
             let deadline = self.deadline();
             let parts = self.divided();
             if parts.len() > 1 {
+                drop(reserved);
                 return self.follow_parts(parts).await;
             }
             let first = PartKey { keyspace: self.id, key: self.keys.start().clone() };
@@ -391,7 +405,10 @@ impl ShardWatch {
             route.node = before.and(local).unwrap_or(route.node);
             let body = RequestBody::Watch(self.spec.clone());
             let end = match self.keyspace.inner().watch(&route, body, deadline) {
-                Ok(stream) => self.drain(stream, &route, local, deadline).await,
+                Ok(stream) => {
+                    stream.use_reservation(reserved.take());
+                    self.drain(stream, &route, local, deadline).await
+                }
                 Err(failure) => End::Failed(failure),
             };
             if self.spec.from != before {
@@ -399,7 +416,7 @@ impl ShardWatch {
             }
             match end {
                 End::Dropped => return Ok(()),
-                End::Again => {}
+                End::Again(memory) => reserved = memory,
                 End::Failed(failure) => {
                     has_failed_locally = local == Some(route.node);
                     // The stream may have started, and then outlived `deadline`.
@@ -448,7 +465,7 @@ impl ShardWatch {
         // The position must name the new shards before any part advances.
         for (shard, _) in &parts[1..] {
             let start = WatchResponse { shard: *shard, events: Vec::new(), through: from.prev() };
-            if self.sender.send(Ok(start)).await.is_err() {
+            if self.sender.send(Ok((start, HeldBytes::default()))).await.is_err() {
                 return Ok(());
             }
         }
@@ -464,7 +481,7 @@ impl ShardWatch {
                 on_started: None,
                 ..*self
             };
-            tasks.spawn(part.run_boxed());
+            tasks.spawn(inherited(part.run_boxed()));
         }
         while tasks.join_next().await.is_some() {}
         Ok(())
@@ -499,15 +516,15 @@ impl ShardWatch {
                         let _ = on_started.send(Ok(from));
                     }
                     if local.is_some_and(|node| node != route.node) {
-                        return End::Again;
+                        return End::Again(None);
                     }
                 }
                 WatchItem::Batch(batch) => {
-                    if self.deliver(batch).await.is_err() {
+                    if self.deliver(batch, stream.take_held()).await.is_err() {
                         return End::Dropped;
                     }
                 }
-                WatchItem::Lagging => return End::Again,
+                WatchItem::Lagging => return End::Again(stream.reserve_refused().await),
                 WatchItem::Compacted(oldest) if Some(oldest) <= self.spec.from => {
                     let text = "the watched keys have moved to another shard";
                     return End::Failed(Failure::new(Code::StaleEpoch, text));
@@ -530,7 +547,7 @@ impl ShardWatch {
     }
 
     /// Sends a batch to the consumer and advances the resume revision.
-    async fn deliver(&mut self, batch: WatchEvents) -> Result<(), Dropped> {
+    async fn deliver(&mut self, batch: WatchEvents, held: HeldBytes) -> Result<(), Dropped> {
         let WatchEvents { mut events, through } = batch;
         let next = self.spec.from.unwrap_or_default();
         events.retain(|e| e.revision >= next); // CWATCH-1, even if a node resends events
@@ -538,7 +555,7 @@ impl ShardWatch {
             return Ok(());
         }
         let changes = WatchResponse { shard: self.shard, events, through };
-        self.sender.send(Ok(changes)).await.map_err(|_| Dropped)?;
+        self.sender.send(Ok((changes, held))).await.map_err(|_| Dropped)?;
         self.spec.from = Some(next.max(through.next()));
         Ok(())
     }

@@ -5,7 +5,8 @@
 //! messages are redelivered to others, and the task rejoins with a new session.
 //!
 //! With partitions, the worker joins each of them in this way, and all tasks fill one queue. A
-//! response for which the queue has no bytes left is dropped and fetched again when it has.
+//! response for which the queue has no bytes left is dropped and fetched again when it has. Inside
+//! a node, so is a response for which the node has no memory.
 //!
 //! A message in the queue cannot fail: the worker reports which messages its program has received
 //! (`worker_progress`), and lets the program work on a suspect alone (`suspects`).
@@ -16,6 +17,7 @@ use std::time::Duration;
 use atoll_api::refusal::Refusal;
 use atoll_api::{Delivery as Given, JoinOp, StreamOp, StreamReply, Token, Worker};
 use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_client_connection::observer::{CallMemory, Fetch, HeldBytes};
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -165,7 +167,8 @@ impl ConsumerBuilder {
             let (sender, bytes, away_since) =
                 (sender.clone(), Arc::clone(bytes), away_since.clone());
             let (stop, stopped) = oneshot::channel();
-            let poller = Poller { builder, at, sender, bytes, away_since };
+            let memory = CallMemory::current();
+            let poller = Poller { builder, at, sender, bytes, memory, away_since };
             let task = tokio::spawn(poller.run(membership, ack_task, (stopped, client_closed)));
             Ok::<_, Failure>(Member { acks, stop, task })
         };
@@ -275,7 +278,7 @@ pub(super) struct Received {
     membership: Arc<Membership>,
     received_at: Instant,
     /// The bytes of its response.
-    _bytes: Arc<OwnedSemaphorePermit>,
+    _bytes: Arc<(OwnedSemaphorePermit, HeldBytes)>,
 }
 
 /// The task that polls for deliveries.
@@ -285,6 +288,7 @@ struct Poller {
     at: u32,
     /// The free bytes of the queue.
     bytes: Arc<Semaphore>,
+    memory: CallMemory,
     sender: mpsc::Sender<Result<Received, Failure>>,
     away_since: AwaySince,
 }
@@ -370,7 +374,7 @@ impl Poller {
                 worker: membership.worker,
                 after,
             };
-            let own: Option<OwnedSemaphorePermit> = reserved.take();
+            let own: Option<(OwnedSemaphorePermit, HeldBytes)> = reserved.take();
             let timeout = if own.is_some() { RESERVED_POLL_TIMEOUT } else { POLL_TIMEOUT };
             let all = match stream.query_until(query, Instant::now() + timeout).await {
                 Ok(StreamQueryResponse::Deliveries(all)) => all,
@@ -395,15 +399,17 @@ impl Poller {
             membership.on_fetched(last);
             let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
             let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;
-            let own = own.and_then(|mut it| it.split(cost as usize));
+            let has_room = own.is_some() || self.memory.has_room(cost as usize, Fetch::Ahead);
+            let own = own.and_then(|(mut permit, _)| permit.split(cost as usize));
             let free = || Arc::clone(&self.bytes).try_acquire_many_owned(cost).ok();
-            let Some(bytes) = own.or_else(free).map(Arc::new) else {
+            let Some(permit) = own.or_else(free).filter(|_| has_room) else {
                 drop(all);
                 dropped = dropped.filter(|(token, _)| *token > after).or(Some((last, now)));
                 let wanted = Arc::clone(&self.bytes).acquire_many_owned(cost.max(RESPONSE_BYTES));
-                reserved = wanted.await.ok();
+                reserved = Some((wanted.await.ok()?, self.memory.reserve(cost as usize).await));
                 continue;
             };
+            let bytes = Arc::new((permit, self.memory.hold(cost as usize)));
             for mut given in all {
                 after = given.token;
                 // Older nodes send neither of the two.

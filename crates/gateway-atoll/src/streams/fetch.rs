@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Feature, Happened, Retry};
-use atoll_client::observer::inherited;
+use atoll_client::observer::{CallMemory, HeldBytes, inherited};
 use atoll_client::{Bytes, Client, Stream, StreamPosition};
 use atoll_cluster::catalog::partitions::token_with_partition;
 use atoll_gateway::access::Login;
@@ -68,6 +68,8 @@ struct Fetch {
 #[derive(Default)]
 struct Polled {
     deliveries: Vec<(usize, Vec<Delivery>)>,
+    /// Counts the deliveries while the call waits for its reports.
+    held: Vec<HeldBytes>,
     /// The partitions that no longer know the worker.
     lost: Vec<usize>,
     failure: Option<Failure>,
@@ -463,7 +465,11 @@ impl Polled {
     fn add(&mut self, at: usize, result: Result<Vec<Delivery>, Failure>) {
         match result {
             Ok(deliveries) if deliveries.is_empty() => {}
-            Ok(deliveries) => self.deliveries.push((at, deliveries)),
+            Ok(deliveries) => {
+                let bytes: u64 = deliveries.iter().map(|it| it.message.cost()).sum();
+                self.held.push(CallMemory::current().hold(bytes as usize));
+                self.deliveries.push((at, deliveries));
+            }
             Err(failure) if failure.code == Code::NotFound => self.lost.push(at),
             Err(failure) => self.failure = Some(failure),
         }

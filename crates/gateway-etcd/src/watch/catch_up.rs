@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, Revision};
-use atoll_client::{Keys, Watch, WatchBuilder, WatchResponse};
+use atoll_client::{Keys, Watch, WatchResponse};
 use atoll_gateway::etcd::refusal::refused;
 use atoll_gateway::etcd::translate;
 use atoll_state_machine::KeyEnd;
@@ -16,12 +16,12 @@ use super::super::CallContext;
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
 use super::outbox::StreamClosed;
 
-/// Builds the underlying watch, from a revision or from now.
-pub(super) fn builder(
+/// Starts the underlying watch, from a revision or from now.
+pub(super) async fn start(
     call: &CallContext,
     params: &WatchParams,
     from: Option<Revision>,
-) -> WatchBuilder {
+) -> Result<Watch, Failure> {
     let start = params.start.clone();
     let keys = match params.end.clone() {
         KeyEnd::Single => Keys::one(start),
@@ -41,7 +41,7 @@ pub(super) fn builder(
     if params.filter.no_delete {
         watch = watch.no_deletes();
     }
-    watch
+    params.outbox.memory.scope(watch.start()).await
 }
 
 /// A response with nothing but the newest header and the id of its watch.
@@ -87,7 +87,7 @@ impl CatchUpWatch {
         if self.params.outbox.wait_for_capacity().await.is_err() {
             return self.params.position.over();
         }
-        match builder(&self.call, &self.params, Some(next)).start().await {
+        match start(&self.call, &self.params, Some(next)).await {
             Ok(watch) => self.run(watch).await,
             Err(failure) => self.end(&failure).await,
         }
@@ -127,6 +127,8 @@ impl CatchUpWatch {
             self.sent_at = Instant::now();
             let events: Vec<mvccpb::Event> = events.into_iter().map(event).collect();
             let mut parts = fragments(&events, self.fragment_bytes_max).into_iter().peekable();
+            // Only one copy counts while the outbox is full.
+            drop(events);
             while let Some(events) = parts.next() {
                 let fragment = parts.peek().is_some();
                 let response = pb::WatchResponse { header, fragment, events, ..blank.clone() };

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision};
+use atoll_client::observer::CallMemory;
 use atoll_cluster::auth::Action;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
@@ -35,7 +36,7 @@ use tonic::{Request, Response, Streaming};
 
 pub(super) use self::feed::Feed;
 
-use self::catch_up::{CatchUpWatch, blank, builder, ended, keys};
+use self::catch_up::{CatchUpWatch, blank, ended, keys, start};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
 use super::{CallContext, Etcd, LEADER_METADATA};
@@ -63,7 +64,7 @@ impl watch_server::Watch for Etcd {
     ) -> RpcResult<Self::WatchStream> {
         let call = self.open(&request).await?;
         let wants_leader = request.metadata().get(LEADER_METADATA).is_some_and(|v| v == "true");
-        let outbox = Arc::<Outbox>::default();
+        let outbox = Arc::new(Outbox::new(CallMemory::current().watching(call.store.shard)));
         let responses = Responses::new(outbox.clone(), call.store.clone());
         let watches = Watches {
             etcd: self.clone(),
@@ -327,7 +328,7 @@ impl Watches {
                 Ok(share) => share,
                 Err(failure) => return self.refuse(id, failure.message).await,
             };
-            let watch = match builder(&self.call, &open.params, from).start().await {
+            let watch = match start(&self.call, &open.params, from).await {
                 Ok(watch) => watch,
                 Err(failure) => return self.not_started(id, &failure).await,
             };

@@ -3,7 +3,7 @@
 //! The feed, the stream's task and catch-up tasks push; the connection pops when it can send.
 //! Queued events of a watch are merged into one response, and a revision is never split. The queue
 //! is bounded: tasks wait for space, while the feed, which must not block, evicts the watch and
-//! records that it fell behind.
+//! records that it fell behind. The feed does the same when the node has no memory for the events.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use atoll_base::Revision;
+use atoll_client::observer::{CallMemory, Fetch, HeldBytes};
 use atoll_runtime::mutex::lock;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
@@ -66,6 +67,8 @@ impl Item {
 struct Queue {
     items: VecDeque<Item>,
     bytes: usize,
+    /// Counts `bytes` against the memory for responses.
+    held: HeldBytes,
     /// Assembled responses that are not yet sent.
     responses: VecDeque<(Result<pb::WatchResponse, Status>, usize)>,
     waker: Option<Waker>,
@@ -79,6 +82,7 @@ struct Queue {
 #[derive(Default)]
 pub(super) struct Outbox {
     queue: Mutex<Queue>,
+    pub(super) memory: CallMemory,
     /// Notified when space is freed or the stream closes.
     capacity_freed: Notify,
     closed: Notify,
@@ -86,11 +90,16 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    fn put(mut queue: MutexGuard<'_, Queue>, items: impl Iterator<Item = Item>) {
+    pub(super) fn new(memory: CallMemory) -> Self {
+        Self { memory, ..Self::default() }
+    }
+
+    fn put(&self, mut queue: MutexGuard<'_, Queue>, items: impl Iterator<Item = Item>) {
         for item in items {
             queue.bytes += item.cost();
             queue.items.push_back(item);
         }
+        queue.held = self.memory.hold(queue.bytes);
         let waker = queue.waker.take();
         drop(queue);
         if let Some(waker) = waker {
@@ -129,7 +138,7 @@ impl Outbox {
 
     /// Enqueues a small response, ignoring the capacity.
     pub(super) fn send_now(&self, message: pb::WatchResponse) {
-        Self::put(lock(&self.queue), std::iter::once(Item::Response(Ok(message))));
+        self.put(lock(&self.queue), std::iter::once(Item::Response(Ok(message))));
     }
 
     pub(super) fn has_capacity(&self) -> bool {
@@ -141,7 +150,13 @@ impl Outbox {
         &self,
         pieces: &mut dyn Iterator<Item = QueuedEvent>,
     ) -> Result<(), Refused> {
-        self.try_put(pieces.map(Item::QueuedEvent))
+        let items: Vec<Item> = pieces.map(Item::QueuedEvent).collect();
+        // With the queue, because small events add up.
+        let bytes = lock(&self.queue).bytes + items.iter().map(Item::cost).sum::<usize>();
+        if !self.memory.has_room(bytes, Fetch::Pushed) {
+            return Err(Refused::Full);
+        }
+        self.try_put(items.into_iter())
     }
 
     /// Takes and enqueues all items if there is space.
@@ -153,7 +168,7 @@ impl Outbox {
         if queue.bytes >= WAITING_BYTES_MAX {
             return Err(Refused::Full);
         }
-        Self::put(queue, items);
+        self.put(queue, items);
         Ok(())
     }
 
@@ -190,7 +205,7 @@ impl Outbox {
     pub(super) fn end(&self) {
         let mut queue = lock(&self.queue);
         queue.is_ended = true;
-        Self::put(queue, std::iter::empty());
+        self.put(queue, std::iter::empty());
     }
 }
 
@@ -223,6 +238,7 @@ impl Stream for Responses {
         };
         let was_full = queue.bytes >= WAITING_BYTES_MAX;
         queue.bytes = queue.bytes.saturating_sub(cost);
+        queue.held = self.outbox.memory.hold(queue.bytes);
         let has_capacity = queue.bytes < WAITING_BYTES_MAX;
         drop(queue);
         if was_full && has_capacity {

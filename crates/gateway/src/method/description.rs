@@ -76,11 +76,6 @@ impl Method {
         }
     }
 
-    /// Whether it stays open for what other clients do, and holds nothing for its caller.
-    pub(crate) fn follows_others(self) -> bool {
-        self.length != Length::Waits && self.depends_on_others()
-    }
-
     /// Whether a call that takes long stays out of the slow log.
     pub(crate) fn may_take_long(self) -> bool {
         match self.length {

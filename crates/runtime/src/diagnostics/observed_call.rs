@@ -4,13 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use atoll_base::{Failure, ShardId};
-use atoll_client::observer::{Observer, OnResponse, Response, StageTimes, observed};
+use atoll_client::observer::{
+    Fetch, HeldBytes, Observer, OnResponse, Response, StageTimes, observed,
+};
 use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::changes;
 use super::clients::Api;
 use super::record::{Record, Work, note_leases, on_request};
-use super::response_memory::{Recipient, ResponseMemory};
+use super::response_memory::{CallerBytes, Recipient, ResponseMemory};
 use super::state::Diagnostics;
 use crate::mutex::lock;
 
@@ -70,6 +72,8 @@ const CANCELLED: &str = "cancelled";
 pub struct ObservedCall {
     scope: Scope,
     state: Mutex<(Record, Attempts)>,
+    /// What waits for the client, if the call is a stream.
+    stream: Option<CallerBytes>,
 }
 
 /// Ends the record of a call, also if the call is cancelled.
@@ -82,27 +86,19 @@ impl ObservedCall {
     /// Describes a call that has yet to run.
     #[must_use]
     pub fn new(record: Record, scope: Scope) -> Arc<Self> {
-        Arc::new(Self { scope, state: Mutex::new((record, Attempts::default())) })
+        let stream = (scope == Scope::EachRequest).then(CallerBytes::default);
+        Arc::new(Self { scope, stream, state: Mutex::new((record, Attempts::default())) })
     }
 
     /// Counts a response of the call against the shares of its keyspace, connection and user.
     pub fn count_response(&self, bytes: usize) -> ResponseMemory {
         let (record, attempts) = &*lock(&self.state);
-        Recipient { requester: Some(&record.requester), shard: attempts.last_shard }.count(bytes)
-    }
-
-    /// Whether the call responds with a stream of messages.
-    pub fn is_stream(&self) -> bool {
-        self.scope == Scope::EachRequest
-    }
-
-    /// Whether unread responses have used up the share of the call's connection or user.
-    pub fn has_used_up_share(&self) -> bool {
-        if !ResponseMemory::is_scarce() {
-            return false;
+        let recipient =
+            Recipient { requester: Some(&record.requester), shard: attempts.last_shard };
+        match &self.stream {
+            Some(stream) => recipient.count(bytes).of_stream(stream),
+            None => recipient.count(bytes),
         }
-        let (record, _) = &*lock(&self.state);
-        Recipient { requester: Some(&record.requester), shard: None }.has_used_up_share()
     }
 
     /// Runs and records a call. `failure` returns the code of a result that is one; it also gets
@@ -160,6 +156,28 @@ impl Observer for ObservedCall {
         }
         let (record, _) = &*lock(&self.state);
         Recipient { requester: Some(&record.requester), shard: Some(shard) }.refusal(response)
+    }
+
+    fn has_room(&self, bytes: usize, fetch: Fetch) -> bool {
+        if !ResponseMemory::is_counted(bytes) || !ResponseMemory::has_shares() {
+            return true;
+        }
+        let (record, attempts) = &*lock(&self.state);
+        let recipient =
+            Recipient { requester: Some(&record.requester), shard: attempts.last_shard };
+        let stream = self.stream.as_ref().filter(|_| fetch == Fetch::Ahead);
+        recipient.has_room(bytes) && stream.is_none_or(|it| recipient.may_read_ahead(it))
+    }
+
+    fn hold(&self, bytes: usize) -> HeldBytes {
+        if !ResponseMemory::is_counted(bytes) {
+            return HeldBytes::default();
+        }
+        HeldBytes::new(self.count_response(bytes))
+    }
+
+    fn on_watch(&self, shard: ShardId) {
+        lock(&self.state).1.last_shard = Some(shard);
     }
 
     fn on_end(&self, response: Option<&Response>, stages: StageTimes) {

@@ -1,43 +1,48 @@
 //! Bounds the memory of responses, from their lane until they are written to a socket.
 //!
 //! A request of a few bytes can have a response of megabytes, and a caller may send thousands
-//! without reading any. There is one count for the process, and one for each session, so that a
-//! session that does not read leaves memory for the others. Keyspaces, connections and users have
-//! [shares](super::shares) of the count for the process.
+//! without reading any. So responses count, encoded or not, in one total for the process. When that
+//! is high, each keyspace, connection and user gets a share of what is still free. Only callers that
+//! hold little can fill the last quarter, however much the others have left unread.
 //!
-//! One caller can pass its share: a write is applied before its reply has a size, and one range of
-//! etcd may be larger than all shares. That excess counts only against the caller itself.
+//! Memory is checked where data enters a call, and never between there and the socket. So a client
+//! that reads always frees memory. Refused events and deliveries are read again from their shard.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use atoll_base::{Code, Failure, ShardId};
-use atoll_cluster::{ResponseBody, ShardResponse, StreamQueryResponse};
+use atoll_cluster::{ResponseBody, ShardResponse};
 use bytes::Bytes;
 
 use super::shares::{Holder, Shares};
-use super::state::Requester;
+use super::state::{Requester, Role};
 
 /// Smaller responses are limited by the number of calls in flight alone, and are never refused.
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 /// Smaller responses are refused only for the share of their own connection or user.
 const LARGE_BYTES_MIN: usize = 16 << 10;
-/// Those shares are computed as if at least this much were free, so that a caller that reads its
-/// responses keeps a few in flight.
-const FREE_BYTES_MIN: usize = 1 << 20;
-/// Above this, large reads beyond a share are refused, and their callers try again.
-const READS_BYTES_MAX: usize = 128 << 20;
-/// Above this, all large reads are refused.
-const OVERFLOW_END: usize = READS_BYTES_MAX + READS_BYTES_MAX / 2;
-/// Below this, a caller that holds nothing may exceed the share of its keyspace.
-const OVERFLOW_MIDDLE: usize = READS_BYTES_MAX + READS_BYTES_MAX / 4;
-/// Above this for the responses of one caller, its large reads are refused.
-const CALLER_BYTES_MAX: usize = READS_BYTES_MAX / 4;
-/// Above this, commands lose their large replies too. They can't be refused, since they are applied.
-const REPLIES_BYTES_MAX: usize = 2 * READS_BYTES_MAX;
-/// The most that the largest connection or user counts against other callers. With the first quarter,
-/// which counts against no share, it leaves them the whole overflow.
-const LARGEST_HOLDER_BYTES_MAX: usize = READS_BYTES_MAX - READS_BYTES_MAX / 4;
+/// The limit of all large responses.
+const BYTES_MAX: usize = 384 << 20;
+/// Up to this total, responses count against no share, so that a node with little load takes no lock.
+const UNSHARED_BYTES: usize = 32 << 20;
+/// From this total on, reads beyond a share are refused, and their callers try again.
+const SCARCE_BYTES: usize = 128 << 20;
+/// From this total on, commands beyond a share lose their replies. They can't be refused, since they
+/// are applied.
+const REPLIES_BYTES_MAX: usize = 256 << 20;
+/// A response of many pages that is larger than `HUGE_BYTES_MIN` must fit below this total.
+const HUGE_BYTES_MAX: usize = 288 << 20;
+const HUGE_BYTES_MIN: usize = 16 << 20;
+/// Shares are computed as if at least this much were free, so that a caller that reads its responses
+/// keeps a few in flight.
+const FREE_BYTES_MIN: usize = 16 << 20;
+/// A stream may always read ahead while it holds less.
+const READ_AHEAD_BYTES_MIN: usize = 64 << 10;
+/// Above this for the responses in the queue of one caller, its large reads are refused.
+const CALLER_BYTES_MAX: usize = 32 << 20;
+/// The same for the events in the queue of a node's gateways, which count them once they have them.
+const GATEWAY_EVENT_BYTES_MAX: usize = 64 << 20;
 
 static HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
 static SHARES: Shares = Shares::new();
@@ -45,17 +50,23 @@ static SHARES: Shares = Shares::new();
 /// Bytes of responses, which count until this is dropped.
 #[derive(Debug, Default)]
 pub struct ResponseMemory {
+    /// Its part of the total.
     bytes: usize,
     caller: Option<CallerBytes>,
+    /// Its parts of the two counts of `caller`.
+    caller_bytes: usize,
+    event_bytes: usize,
     shares: Vec<(Holder, usize)>,
 }
 
 pub(crate) type CallerBytes = Arc<CallerMemory>;
 
-/// The responses that wait for one caller of the lanes.
+/// The responses that wait for one caller of the lanes, or for one stream of a gateway.
 #[derive(Default)]
 pub struct CallerMemory {
     bytes: AtomicUsize,
+    /// Counted apart, so that watches get no read of their caller refused.
+    event_bytes: AtomicUsize,
     /// Set if all of them are for one client.
     pub requester: OnceLock<Arc<Requester>>,
 }
@@ -69,6 +80,14 @@ pub struct Recipient<'a> {
     pub shard: Option<ShardId>,
 }
 
+/// Why there is no memory for a response.
+struct Shortage {
+    held: usize,
+    limit: usize,
+    /// The holder that has used up its share, if the limit is that from which shares apply.
+    holder: Option<Holder>,
+}
+
 impl ResponseMemory {
     /// Whether a response of this size counts.
     #[must_use]
@@ -78,7 +97,28 @@ impl ResponseMemory {
 
     /// Whether so much is held that [`Recipient::refusal`] may refuse a response.
     pub(super) fn is_scarce() -> bool {
-        HELD_BYTES.load(Relaxed) >= READS_BYTES_MAX
+        HELD_BYTES.load(Relaxed) >= SCARCE_BYTES
+    }
+
+    /// Whether so much is held that responses count against shares.
+    pub(super) fn has_shares() -> bool {
+        HELD_BYTES.load(Relaxed) > UNSHARED_BYTES
+    }
+
+    /// Checks a response of many pages that has grown to this size, and does not count yet.
+    ///
+    /// # Errors
+    /// `Overloaded` if it would take the memory that is kept for callers that hold little.
+    pub fn check_growth(bytes: usize) -> Result<(), Failure> {
+        let all = HELD_BYTES.load(Relaxed);
+        if bytes <= HUGE_BYTES_MIN || all + bytes <= HUGE_BYTES_MAX {
+            return Ok(());
+        }
+        let text = format!(
+            "read of over {bytes} bytes refused: {all} bytes of large responses wait for their \
+             callers, limit {HUGE_BYTES_MAX} with such a read"
+        );
+        Err(Failure::new(Code::Overloaded, text))
     }
 
     /// Counts the responses, and replaces by a failure those for which there is no memory.
@@ -89,15 +129,56 @@ impl ResponseMemory {
         for response in responses {
             let Ok(body) = &response.body else { continue };
             let bytes = body.size() as usize;
-            if Self::is_counted(bytes) && !has_flow_control(body) {
-                memory.caller.get_or_insert_with(|| caller.clone());
-                match refusal(body, bytes, caller.bytes.load(Relaxed), recipient) {
-                    Some(failure) => response.body = Err(failure),
-                    None => memory.add(bytes, recipient),
-                }
+            if !Self::is_counted(bytes) {
+                continue;
+            }
+            memory.caller.get_or_insert_with(|| caller.clone());
+            if let Err(failure) = memory.try_add(body, bytes, caller, recipient) {
+                response.body = Err(failure);
             }
         }
         memory
+    }
+
+    fn try_add(
+        &mut self,
+        body: &ResponseBody,
+        bytes: usize,
+        caller: &CallerMemory,
+        recipient: Recipient<'_>,
+    ) -> Result<(), Failure> {
+        let check_queue = |count: &AtomicUsize, limit: usize| {
+            let held = count.load(Relaxed);
+            let is_full = bytes >= LARGE_BYTES_MIN && held >= limit;
+            if is_full { Err(Shortage { held, limit, holder: None }.failure(body)) } else { Ok(()) }
+        };
+        match body {
+            ResponseBody::Watch(_)
+                if recipient.requester.is_none_or(|it| it.role == Role::Node) =>
+            {
+                check_queue(&caller.event_bytes, GATEWAY_EVENT_BYTES_MAX)?;
+                caller.event_bytes.fetch_add(bytes, Relaxed);
+                self.event_bytes += bytes;
+                return Ok(());
+            }
+            ResponseBody::Watch(_) | ResponseBody::Command(_) => {}
+            _ => check_queue(&caller.bytes, CALLER_BYTES_MAX)?,
+        }
+        recipient.refusal(body).map_or(Ok(()), Err)?;
+        self.add(bytes, recipient);
+        if !matches!(body, ResponseBody::Watch(_)) {
+            caller.bytes.fetch_add(bytes, Relaxed);
+            self.caller_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    /// Also counts the result of [`Recipient::count`] for a stream.
+    pub(super) fn of_stream(mut self, stream: &CallerBytes) -> Self {
+        stream.bytes.fetch_add(self.bytes, Relaxed);
+        self.caller_bytes = self.bytes;
+        self.caller = Some(stream.clone());
+        self
     }
 
     /// Keeps counting for as long as any part of an encoded response waits for its socket.
@@ -113,25 +194,25 @@ impl ResponseMemory {
     }
 
     fn add(&mut self, bytes: usize, recipient: Recipient<'_>) {
-        self.counts().for_each(|count| _ = count.fetch_add(bytes, Relaxed));
+        HELD_BYTES.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
-        if HELD_BYTES.load(Relaxed) > READS_BYTES_MAX / 4 {
+        if Self::has_shares() {
             for holder in recipient.holders() {
                 SHARES.add(&holder, bytes);
                 self.shares.push((holder, bytes));
             }
         }
     }
-
-    fn counts(&self) -> impl Iterator<Item = &AtomicUsize> {
-        [&HELD_BYTES].into_iter().chain(self.caller.as_ref().map(|it| &it.bytes))
-    }
 }
 
 impl Drop for ResponseMemory {
     fn drop(&mut self) {
+        if let Some(caller) = &self.caller {
+            caller.bytes.fetch_sub(self.caller_bytes, Relaxed);
+            caller.event_bytes.fetch_sub(self.event_bytes, Relaxed);
+        }
         if self.bytes > 0 {
-            self.counts().for_each(|count| _ = count.fetch_sub(self.bytes, Relaxed));
+            HELD_BYTES.fetch_sub(self.bytes, Relaxed);
             for (holder, bytes) in self.shares.drain(..) {
                 SHARES.remove(holder, bytes);
             }
@@ -153,34 +234,53 @@ impl Recipient<'_> {
     /// Returns the failure that replaces a shard's response if a gateway has no memory to encode it.
     #[must_use]
     pub fn refusal(self, body: &ResponseBody) -> Option<Failure> {
-        if !ResponseMemory::is_scarce() || has_flow_control(body) {
+        if !ResponseMemory::is_scarce() {
             return None;
         }
-        let bytes = body.size() as usize;
-        if ResponseMemory::is_counted(bytes) { refusal(body, bytes, 0, self) } else { None }
+        let is_reply = matches!(body, ResponseBody::Command(_));
+        let limit = if is_reply { REPLIES_BYTES_MAX } else { SCARCE_BYTES };
+        Some(self.shortage(body.size() as usize, limit)?.failure(body))
     }
 
-    /// Whether memory is scarce, and its connection or its user has used up its share.
-    pub(super) fn has_used_up_share(self) -> bool {
-        self.used_up_share(self.held_bytes()).is_some()
+    /// Whether a read of this size would be admitted.
+    pub(super) fn has_room(self, bytes: usize) -> bool {
+        self.shortage(bytes, SCARCE_BYTES).is_none()
     }
 
-    /// The bytes of all responses, without the excess of the largest other caller.
-    fn held_bytes(self) -> usize {
-        let all = HELD_BYTES.load(Relaxed);
-        if all < READS_BYTES_MAX {
-            return all;
+    /// Whether a stream may get more before its client has read what it holds. Stalled streams then
+    /// leave most of a share to the other streams of their connection.
+    pub(super) fn may_read_ahead(self, stream: &CallerMemory) -> bool {
+        let own = stream.bytes.load(Relaxed);
+        let free = free_bytes(HELD_BYTES.load(Relaxed));
+        own < READ_AHEAD_BYTES_MIN
+            || (own < free / 128 && Self { shard: None, ..self }.beyond_share(free).is_none())
+    }
+
+    /// Shares apply from a total of `limit` on.
+    fn shortage(self, bytes: usize, limit: usize) -> Option<Shortage> {
+        let held = HELD_BYTES.load(Relaxed);
+        if held < limit || !ResponseMemory::is_counted(bytes) {
+            return None;
         }
-        let own = self.requester.map(Holder::all_of).unwrap_or_default();
-        let excess = SHARES.largest_caller_except(&own).saturating_sub(LARGEST_HOLDER_BYTES_MAX);
-        all.saturating_sub(excess)
+        let is_large = bytes >= LARGE_BYTES_MIN;
+        if is_large && held >= BYTES_MAX {
+            return Some(Shortage { held, limit: BYTES_MAX, holder: None });
+        }
+        let shard = self.shard.filter(|_| is_large);
+        let holder = Self { shard, ..self }.beyond_share(free_bytes(held))?;
+        Some(Shortage { held, limit, holder: Some(holder) })
     }
 
-    /// Its connection or its user, if that has used up its share while `all` bytes are held.
-    fn used_up_share(self, all: usize) -> Option<Holder> {
-        let requester = self.requester.filter(|_| all >= READS_BYTES_MAX)?;
-        let free_bytes = OVERFLOW_END.saturating_sub(all).max(FREE_BYTES_MIN);
-        Holder::all_of(requester).into_iter().find(|it| SHARES.is_used_up(it, free_bytes))
+    /// A keyspace has many callers, so its share is larger than what a few of them can hold.
+    fn beyond_share(self, free: usize) -> Option<Holder> {
+        self.holders().into_iter().find(|holder| {
+            let share = match holder {
+                Holder::Connection(_) => free / 8,
+                Holder::User(_) => free / 4,
+                Holder::Keyspace(_) => free * 4,
+            };
+            SHARES.held_by(holder) > share
+        })
     }
 
     fn holders(self) -> Vec<Holder> {
@@ -198,68 +298,31 @@ impl std::fmt::Debug for CallerMemory {
     }
 }
 
-/// Watches and workers get no more than they have asked for, and a refusal would end them.
-fn has_flow_control(body: &ResponseBody) -> bool {
-    matches!(
-        body,
-        ResponseBody::Watch(_) | ResponseBody::Stream(StreamQueryResponse::Deliveries(_))
-    )
-}
-
-/// `bytes` is the size of the response, and `own` is what waits in the queue of its caller.
-fn refusal(
-    body: &ResponseBody,
-    bytes: usize,
-    own: usize,
-    recipient: Recipient<'_>,
-) -> Option<Failure> {
-    let all = recipient.held_bytes();
-    if bytes < LARGE_BYTES_MIN {
-        let holder = recipient.used_up_share(all)?;
-        if !matches!(body, ResponseBody::Command(_)) {
-            return Some(share_refusal(all, &holder));
-        }
-    }
-    let (code, what, held, limit) = match body {
-        ResponseBody::Command(_) => (
-            Code::ReplyForgotten,
-            "the command was applied, but its reply is dropped",
-            all,
-            REPLIES_BYTES_MAX,
-        ),
-        _ if own >= CALLER_BYTES_MAX => (Code::Overloaded, "read refused", own, CALLER_BYTES_MAX),
-        _ if (READS_BYTES_MAX..OVERFLOW_END).contains(&all) => {
-            if all < OVERFLOW_MIDDLE
-                && recipient.requester.is_some_and(|it| SHARES.holds_nothing(it))
-            {
-                return None;
+impl Shortage {
+    fn failure(self, body: &ResponseBody) -> Failure {
+        let Self { held, limit, holder } = self;
+        let (code, what) = match body {
+            ResponseBody::Command(_) => {
+                (Code::ReplyForgotten, "the command was applied, but its reply is dropped")
             }
-            let mut holders = recipient.holders().into_iter();
-            let holder = holders.find(|it| SHARES.is_used_up(it, OVERFLOW_END - all))?;
-            return Some(share_refusal(all, &holder));
-        }
-        _ => (Code::Overloaded, "read refused", all, OVERFLOW_END),
-    };
-    (held >= limit).then(|| {
+            _ => (Code::Overloaded, "read refused"),
+        };
+        let share = holder.map(|it| format!(", and its {} has its share", it.kind()));
         let text = format!(
-            "{what}: {held} bytes of large responses wait for their callers, limit {limit}"
+            "{what}: {held} bytes of large responses wait for their callers, limit {limit}{}",
+            share.unwrap_or_default()
         );
         Failure::new(code, text)
-    })
+    }
 }
 
-fn share_refusal(all: usize, holder: &Holder) -> Failure {
-    let kind = holder.kind();
-    let text = format!(
-        "read refused: {all} bytes of large responses wait for their callers, limit \
-         {READS_BYTES_MAX}, and its {kind} has its share"
-    );
-    Failure::new(Code::Overloaded, text)
+fn free_bytes(held: usize) -> usize {
+    BYTES_MAX.saturating_sub(held).max(FREE_BYTES_MIN)
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_cluster::CallerId;
+    use atoll_cluster::{CallerId, StreamQueryResponse};
 
     use super::*;
 

@@ -1,8 +1,9 @@
 //! Who holds how much of the memory for requests or responses.
 //!
-//! Anyone may use such memory up to its limit. Beyond the limit there is an *overflow* of half that
-//! size, for the keyspaces, connections and users that hold little. The first half of the overflow
-//! is also open to a caller that holds nothing, even if others have used up its keyspace's share.
+//! Anyone may use the memory for requests up to its limit. Beyond the limit there is an *overflow* of
+//! half that size, for the keyspaces, connections and users that hold little. The first half of the
+//! overflow is also open to a caller that holds nothing, even if others have used up its keyspace's
+//! share. Responses have [other shares](super::response_memory), since their size is known too late.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Mutex;
@@ -18,7 +19,7 @@ pub(crate) enum Holder {
     User(String),
 }
 
-/// The bytes of each holder. Callers leave out the first quarter of a limit, so that a node with
+/// The bytes of each holder. Callers leave out the first part of a limit, so that a node with
 /// little load takes no lock.
 #[derive(Debug, Default)]
 pub(crate) struct Shares(Mutex<BTreeMap<Holder, usize>>);
@@ -59,7 +60,7 @@ impl Shares {
     }
 
     pub(crate) fn is_used_up(&self, holder: &Holder, free_bytes: usize) -> bool {
-        lock(&self.0).get(holder).is_some_and(|held| *held > holder.share(free_bytes))
+        self.held_by(holder) > holder.share(free_bytes)
     }
 
     /// Whether the requester has shares, and both its connection and its user hold nothing.
@@ -69,12 +70,8 @@ impl Shares {
         !holders.is_empty() && !holders.iter().any(|it| held.contains_key(it))
     }
 
-    /// The most bytes that one connection or user holds, apart from those in `own`.
-    pub(crate) fn largest_caller_except(&self, own: &[Holder]) -> usize {
-        let held = lock(&self.0);
-        let is_other = |it: &Holder| !matches!(it, Holder::Keyspace(_)) && !own.contains(it);
-        let others = held.iter().filter(|(holder, _)| is_other(holder));
-        others.map(|(_, bytes)| *bytes).max().unwrap_or(0)
+    pub(crate) fn held_by(&self, holder: &Holder) -> usize {
+        lock(&self.0).get(holder).copied().unwrap_or(0)
     }
 
     pub(crate) fn add(&self, holder: &Holder, bytes: usize) {

@@ -1,5 +1,7 @@
 //! Stalled calls use up the memory for requests or responses, and other callers are still served.
 
+mod events;
+
 use std::time::{Duration, Instant};
 
 use atoll_client::KeyspaceSpec;
@@ -139,10 +141,10 @@ async fn unread_json_counts_against_its_keyspace() {
     keys.put("k", vec![b'x'; 100_000]).await.unwrap();
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
 
-    // 80 MiB wait as gRPC, and 48 MiB as JSON, which is more than a socket buffers.
+    // 240 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
     let get = pb::GetRequest { key: "bitmap".into(), ..Default::default() }.encode_to_vec();
     let mut unread = Vec::new();
-    for _ in 0..10 {
+    for _ in 0..30 {
         let connection = Stalled::connect(&cluster).await;
         let response = connection.begin("/atoll.v1.Kv/Get", "", &get).await.await.unwrap();
         assert!(!response.headers().contains_key("grpc-status"));
@@ -151,7 +153,6 @@ async fn unread_json_counts_against_its_keyspace() {
     let get_bitmap = || post_json(&address, "/v1/kv/get", "", r#"{"key": "bitmap"}"#);
     let (status, first) = get_bitmap();
     assert_eq!(status, 200);
-    // The keyspace has its share, but a new caller may use the first half of the overflow.
     let (status, second) = get_bitmap();
     assert_eq!(status, 200);
 
@@ -182,7 +183,7 @@ async fn small_unread_responses_count_against_their_connection() {
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
     let get = |key: &'static str| pb::GetRequest { key: key.into(), ..Default::default() };
 
-    // With 120 MiB of large responses, about 1,100 small ones use up the share.
+    // With 120 MiB of large responses, about 550 small ones use up the share.
     let connection = Stalled::connect(&cluster).await;
     let mut unread = Vec::new();
     for _ in 0..15 {
@@ -243,6 +244,20 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
     call(&cluster, "kv/get", &get);
     let other = Stalled::connect(&cluster).await;
     assert!(has_succeeded(&replace(&other, "k34".into()).await));
+
+    // A second caller takes all that it can get, in the same keyspace.
+    let response = other.begin("/etcdserverpb.KV/Range", "", &range.encode_to_vec()).await;
+    let status = Status::from_header_map(response.await.unwrap().headers());
+    assert_eq!(status.map(|it| it.code()), Some(tonic::Code::ResourceExhausted));
+    for n in 20..33 {
+        unread.push(replace(&other, format!("k{n}")).await);
+    }
+    assert!(has_succeeded(&unread[22]));
+    assert!(!has_succeeded(&unread[34]));
+    call(&cluster, "kv/get", &get);
+    assert!(has_succeeded(&replace(&Stalled::connect(&cluster).await, "k33".into()).await));
+    client.keyspace("default").put("k", vec![0; 8 << 20]).await.unwrap();
+    client.keyspace("default").get("k").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,7 +61,7 @@ pub(crate) async fn add_users(cluster: &Cluster) -> Client {
     root
 }
 
-async fn log_in(cluster: &Cluster, user: &str) -> Client {
+pub(crate) async fn log_in(cluster: &Cluster, user: &str) -> Client {
     let builder = Client::builder().addresses(cluster.endpoints().split(','));
     let builder = builder.options(Options { timeout: LONG, ..Options::default() });
     builder.login(user, Secret::new(PASSWORD)).connect().await.expect("a login")
