@@ -1,9 +1,10 @@
 //! The bodies of gRPC responses.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use atoll_runtime::diagnostics::ResponseMemory;
+use atoll_transport::response_chunks::ResponseChunks;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Frame};
@@ -66,6 +67,41 @@ impl HttpBody for OutgoingBody {
             Self::Whole(whole) => whole.is_over,
             Self::Other(body) => body.is_end_stream(),
         }
+    }
+}
+
+/// A body of the responses of the general path, followed by their status.
+pub(crate) struct ChunkedBody {
+    chunks: ResponseChunks,
+    is_over: bool,
+}
+
+impl ChunkedBody {
+    pub(crate) fn new(chunks: ResponseChunks) -> Self {
+        Self { chunks, is_over: false }
+    }
+}
+
+impl HttpBody for ChunkedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.is_over {
+            return Poll::Ready(None);
+        }
+        Poll::Ready(Some(ready!(self.chunks.poll_chunk(cx)).map(Frame::data).or_else(|status| {
+            self.is_over = true;
+            let mut trailers = http::HeaderMap::new();
+            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+        })))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_over
     }
 }
 

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 
 use atoll_runtime::diagnostics::ObservedCall;
 use atoll_runtime::spawn::{Scope, spawn};
+use atoll_transport::response_chunks::ResponseSlot;
 use atoll_transport::{ConnectInfo, TlsIdentity};
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -26,7 +27,7 @@ use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
 use super::keyspace_name::KeyspaceName;
-use super::response::{OutgoingBody, ResponseFuture};
+use super::response::{ChunkedBody, OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, answer};
 use super::{gzip, recorded};
@@ -278,10 +279,12 @@ fn spawn_call(
 /// Serves a call on the general path, within the caller's deadline.
 pub(crate) async fn general_path(
     mut rest: Routes,
-    request: http::Request<Body>,
+    mut request: http::Request<Body>,
 ) -> http::Response<OutgoingBody> {
     let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
     let is_etcd = !request.uri().path().starts_with("/atoll.");
+    let slot = ResponseSlot::default();
+    request.extensions_mut().insert(slot.clone());
     // Routes are always ready.
     let answered = rest.call(request);
     let answered = match timeout {
@@ -291,11 +294,12 @@ pub(crate) async fn general_path(
             Err(_) => Ok(Status::deadline_exceeded("context deadline exceeded").into_http()),
         },
     };
-    match answered {
-        Ok(response) if is_etcd => with_decode_error(response).map(OutgoingBody::Other),
-        Ok(response) => response.map(OutgoingBody::Other),
-        Err(never) => match never {},
+    let Ok(mut response) = answered;
+    if let Some(chunks) = slot.take() {
+        *response.body_mut() = Body::new(ChunkedBody::new(chunks));
     }
+    let response = if is_etcd { with_decode_error(response) } else { response };
+    response.map(OutgoingBody::Other)
 }
 
 /// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It

@@ -7,6 +7,8 @@
 //!   message share one instance, which sees only bytes and boxed messages.
 //! - Their traits use `async_trait`. Its lifetime bounds keep the compiler from caching the proof
 //!   that the node's state is `Send`, so it would repeat that proof for each method.
+//!
+//! If a request has a [`ResponseSlot`], its responses go there instead of to tonic.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,6 +25,8 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
+
+use crate::response_chunks::{Encode, ResponseSlot};
 
 /// The methods of a service, and the limits of their messages.
 #[derive(Clone)]
@@ -139,7 +143,11 @@ impl GrpcService {
         let server = server.clone();
         let method = move |request, limits: MessageLimits| -> HttpFuture {
             let server = server.clone();
-            let service = service_fn(move |request| handle(server.clone(), request));
+            let service = service_fn(move |mut request: Request<Streaming<In>>| {
+                let slot = request.extensions_mut().remove();
+                let response = handle(server.clone(), request);
+                async move { Ok::<_, Status>(response.await?.map(|it| limits.divert(slot, it, boxed))) }
+            });
             let mut grpc = limits.apply(ProstCodec::default());
             Box::pin(async move { Ok(grpc.streaming(service, request).await) })
         };
@@ -150,7 +158,10 @@ impl GrpcService {
     fn with_untyped(self, name: &str, untyped: Arc<UntypedMethod>) -> Self {
         let method = move |request, limits: MessageLimits| -> HttpFuture {
             let untyped = untyped.clone();
-            let service = service_fn(move |request| untyped(request));
+            let service = service_fn(move |mut request: Request<Bytes>| {
+                let slot = request.extensions_mut().remove();
+                limits.divert_untyped(slot, untyped(request))
+            });
             let mut grpc = limits.apply(UntypedCodec);
             Box::pin(async move { Ok(grpc.server_streaming(service, request).await) })
         };
@@ -185,6 +196,22 @@ where
 }
 
 impl MessageLimits {
+    /// Puts responses into the slot, if there is one. Returns those that tonic sends.
+    fn divert<T: Send + 'static, S: Stream<Item = Result<T, Status>> + Send + 'static>(
+        self,
+        slot: Option<ResponseSlot>,
+        messages: S,
+        untyped: fn(S) -> BoxStream<Box<dyn Encode>>,
+    ) -> BoxStream<T> {
+        let Some(slot) = slot else { return Box::pin(messages) };
+        slot.fill(untyped(messages), self.response_bytes_max);
+        Box::pin(tokio_stream::empty())
+    }
+
+    fn divert_untyped(self, slot: Option<ResponseSlot>, response: UntypedFuture) -> UntypedFuture {
+        Box::pin(async move { Ok(response.await?.map(|it| self.divert(slot, it, |same| same))) })
+    }
+
     fn apply<C: Codec>(self, codec: C) -> Grpc<C> {
         Grpc::new(codec)
             .apply_max_message_size_config(self.request_bytes_max, self.response_bytes_max)
@@ -206,17 +233,6 @@ fn boxed<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> BoxStream<Box<dyn Encode>> {
     Box::pin(messages.map(|message| Ok(Box::new(message?) as Box<dyn Encode>)))
-}
-
-/// A message of any type. `prost::Message::encode` is generic, so it can't be called on a box.
-trait Encode: Send {
-    fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
-}
-
-impl<M: Message> Encode for M {
-    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
-        self.encode(buffer).expect("the buffer grows");
-    }
 }
 
 /// Passes a request on as bytes, and encodes boxed responses.

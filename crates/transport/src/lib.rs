@@ -24,6 +24,8 @@ pub mod limits;
 pub mod link;
 pub mod node_token;
 pub mod outbox;
+#[cfg(feature = "links")]
+pub mod response_chunks;
 mod shared_stream;
 pub mod status;
 pub mod tls;

@@ -71,6 +71,14 @@ impl Dialect {
         .await
     }
 
+    /// How many times its size a large value can have as JSON, rounded up.
+    pub(super) fn growth_factor_max(self) -> usize {
+        match self {
+            Self::Atoll => "\\u0000".len(),
+            Self::Etcd => 2,
+        }
+    }
+
     /// Estimates how many bytes a response grows by, if it has to wait for a worker thread.
     pub(super) fn growth(self, encoded: &[u8]) -> usize {
         match self {

@@ -102,6 +102,9 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     *request.uri_mut() = Uri::from_static(path);
     *request.headers_mut() = metadata;
     let (response, counter) = call(request);
+    if let Some(call) = &counter.0 {
+        call.expect_growth(dialect.growth_factor_max());
+    }
     let (head, body) = response.await.into_parts();
     let refusal = Status::from_header_map(&head.headers).filter(|it| it.code() != Code::Ok);
     let responses = Responses {

@@ -1,6 +1,6 @@
 //! Records the calls of gateways, by observing what the node's internal client sends for them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use atoll_base::{Failure, ShardId};
@@ -74,6 +74,7 @@ pub struct ObservedCall {
     state: Mutex<(Record, Attempts)>,
     /// What waits for the client, if the call is a stream.
     stream: Option<CallerBytes>,
+    growth_factor: OnceLock<usize>,
 }
 
 /// Ends the record of a call, also if the call is cancelled.
@@ -87,7 +88,17 @@ impl ObservedCall {
     #[must_use]
     pub fn new(record: Record, scope: Scope) -> Arc<Self> {
         let stream = (scope == Scope::EachRequest).then(CallerBytes::default);
-        Arc::new(Self { scope, stream, state: Mutex::new((record, Attempts::default())) })
+        Arc::new(Self {
+            scope,
+            stream,
+            growth_factor: OnceLock::new(),
+            state: Mutex::new((record, Attempts::default())),
+        })
+    }
+
+    /// Counts what is not encoded yet `factor` times, because its encoding can't be refused.
+    pub fn expect_growth(&self, factor: usize) {
+        self.growth_factor.get_or_init(|| factor);
     }
 
     /// Counts a response of the call against the shares of its keyspace, connection and user.
@@ -173,7 +184,7 @@ impl Observer for ObservedCall {
         if !ResponseMemory::is_counted(bytes) {
             return HeldBytes::default();
         }
-        HeldBytes::new(self.count_response(bytes))
+        HeldBytes::new(self.count_response(bytes * self.growth_factor.get().unwrap_or(&1)))
     }
 
     fn on_watch(&self, shard: ShardId) {
