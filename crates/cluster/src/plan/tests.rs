@@ -353,6 +353,8 @@ fn largest_keyspace_is_dropped_in_one_transaction() {
         txn.then.push(put(&Record::Shard(record)));
     }
     assert!(carry_out(&mut catalog, &txn, &mut present));
+    let refusal = create_keyspace(&catalog, &KeyspaceSpec::new("b")).map(drop).unwrap_err();
+    assert!(refusal.message.contains("limit 10000"), "{refusal}");
     let txn = drop_keyspace(&catalog, "a").unwrap();
     let parts = (txn.compares.len() + txn.then.len()) as u64;
     assert!(parts <= atoll_api::CATALOG_TXN_PARTS_MAX, "{parts}");

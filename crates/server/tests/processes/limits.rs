@@ -69,6 +69,7 @@ macro_rules! step {
 }
 
 mod calls;
+mod manual;
 mod sizes;
 
 const NOTHING: Step = step!(|_, _| Ok::<(), Failure>(()));

@@ -175,3 +175,31 @@ async fn a_lease_with_very_many_keys_is_revoked_at_once() {
     store.kv().put(put("after", "v")).await.expect("a put");
     cluster.check_sound();
 }
+
+/// A revision with its previous values may be too large for a message between nodes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn huge_revision_ends_no_watch_of_other_keys() {
+    let mut cluster = Cluster::start(3, &["--message-bytes-max=2MiB"]).await;
+    let store = Store::connect(&cluster.client_address(1)).await;
+    for key in ["x/1", "x/2", "x/3"] {
+        store.kv().put(put(key, &"v".repeat(1 << 20))).await.expect("a put");
+    }
+    let mut streams = Vec::new();
+    for node in cluster.all() {
+        let store = Store::connect(&cluster.client_address(node)).await;
+        let mut own = store.watches();
+        own.create(pb::WatchCreateRequest { prev_kv: true, ..watch_all("x/") }).await;
+        assert!(own.receive().await.created);
+        streams.push((own, watching(&store, 1).await));
+    }
+    let delete =
+        pb::DeleteRangeRequest { key: "x/".into(), range_end: "x0".into(), prev_kv: false };
+    store.kv().delete_range(delete).await.expect("a delete");
+    store.kv().put(put("w/00000000", "v")).await.expect("a put");
+    for (mut own, other) in streams {
+        counts(other, 1).await;
+        let response = own.receive().await;
+        assert!(response.canceled || response.decoded_events().expect("events").len() == 3);
+    }
+    cluster.check_sound();
+}

@@ -143,7 +143,9 @@ impl Team<'_> {
     pub(super) async fn pull_from_consumers(&self, count: u64) -> Result<(), Failure> {
         let mut nats = Nats::connect(&self.nodes.addresses[0], self.user).await;
         let mut subject = String::new();
-        for some in batches(count, 100) {
+        // The requests of an earlier call are still open.
+        let first = if self.held.borrow().is_empty() { 0 } else { count - 1 };
+        for some in batches(count, 100).filter(|it| it.end > first) {
             let name = self.key(some.start);
             let config = json!({ "name": name, "subjects": [format!("{}.{name}", self.user)] });
             nats.must(&format!("STREAM.CREATE.{name}"), config).await;

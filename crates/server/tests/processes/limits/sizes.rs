@@ -278,8 +278,8 @@ async fn check(limit: &SizeLimit, [first, second, other]: &[Team<'_>; 3]) -> Res
 /// Checks the rows on a new node, and returns their faults.
 async fn faults_of(limits: &[SizeLimit]) -> Vec<(&'static str, String)> {
     let (mut nodes, root) = start_node(&[], &["own", NATS_KEYSPACE], NATS_KEYSPACE).await;
-    let app = log_in(&nodes.cluster, "app", LONG).await.unwrap();
-    let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
+    let app = log_in(&nodes.cluster, "app", LONG).await.expect("a login");
+    let guest = log_in(&nodes.cluster, "guest", LONG).await.expect("a login");
     let team = |(user, client, name): (_, &Client, _)| {
         Team::new(&nodes, &root, user, client.keyspace(name))
     };
