@@ -388,7 +388,15 @@ fn send(cluster: &mut Cluster, shard: ShardId, request: RequestBody) -> Result<(
 /// Takes items until the user is refused with `told`. Returns the number of the refused item.
 fn reach(cluster: &mut Cluster, limit: &Limit, user: User, told: &str) -> u64 {
     let refusal = |n| Some((n, send(cluster, DATA, (limit.take)(user, n)).err()?));
-    let (n, Failure { message, .. }) = (0..=10_000).find_map(refusal).expect(told);
+    let first = (0..=1000).find_map(refusal);
+    // The large limits are reached sooner with twenty requests in each turn.
+    let refusal_in_turn = |from| {
+        let call = |n| (n, cluster.call(NODE, DATA, (limit.take)(user, n)));
+        let calls: Vec<_> = (from..from + 20).map(call).collect();
+        calls.into_iter().find_map(|(n, id)| Some((n, cluster.answer(id).err()?)))
+    };
+    let later = || (1001..=10_000).step_by(20).find_map(refusal_in_turn);
+    let (n, Failure { message, .. }) = first.or_else(later).expect(told);
     assert!(message.contains(told), "{told}: item {n} is refused with: {message}");
     n
 }
