@@ -67,8 +67,9 @@ impl kv_server::Kv for Etcd {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         check::range(request.get_ref())?;
         let call = self.open(&request).await?;
+        let json = request.extensions().get().copied();
         let plan = Plan::new(request.into_inner());
-        let (newest, answer) = plan.read(&call).await.map_err(|f| refused(&f))?;
+        let (newest, answer) = plan.read(&call, json).await.map_err(|f| refused(&f))?;
         Ok(Response::new(pb::RangeResponse { header: call.header(newest), ..answer }))
     }
 

@@ -8,14 +8,15 @@ use std::time::Duration;
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
-use atoll_runtime::diagnostics::ResponseMemory;
+use atoll_runtime::diagnostics::{Recipient, ResponseMemory};
 use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 use super::CallContext;
@@ -25,7 +26,14 @@ use super::page_counts::RangeCount;
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// Each range of several pages holds up to that size, so only a few are read at a time.
 static LARGE_READS: Semaphore = Semaphore::const_new(2);
-/// How long a large range waits for other responses to be sent, and how often it checks.
+/// One range at a time grows beyond `HUGE_BYTES_MIN`. Two could each take what the other needs.
+static HUGE_READ: Semaphore = Semaphore::const_new(1);
+const HUGE_BYTES_MIN: usize = 16 << 20;
+/// The limit of such a range together with the node's unread responses.
+const TOTAL_BYTES_MAX: usize = 320 << 20;
+/// The same for a range that will grow by a third as JSON.
+const JSON_TOTAL_BYTES_MAX: usize = 288 << 20;
+/// How long a range waits in all for other responses to be sent, and how often it checks.
 const MEMORY_WAIT: Duration = Duration::from_secs(5);
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// A read restarts if history is compacted between its pages.
@@ -68,8 +76,55 @@ impl Filters {
 pub(super) struct Found {
     kvs: Vec<KeyValue>,
     count: u64,
-    /// The page ended at `RESPONSE_BYTES_MAX`, before its limit.
+    /// The page ended at `RESPONSE_BYTES_MAX` or for lack of memory, before its limit.
     is_cut: bool,
+}
+
+/// The memory of a range that is being read.
+#[derive(Default)]
+struct Growth {
+    json: Option<FromJson>,
+    turn: Option<SemaphorePermit<'static>>,
+    /// 0 until the range has its turn.
+    bytes: usize,
+    deadline: Option<Instant>,
+}
+
+impl Growth {
+    /// Waits a while until the node has memory for a response of this size.
+    async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes as u64 > RESPONSE_BYTES_MAX {
+            let text = format!(
+                "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit in key order"
+            );
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        if bytes <= HUGE_BYTES_MIN {
+            return Ok(());
+        }
+        if self.turn.is_none() {
+            self.turn = HUGE_READ.acquire().await.ok();
+        }
+        let limit = if self.json.is_some() { JSON_TOTAL_BYTES_MAX } else { TOTAL_BYTES_MAX };
+        while let Err(failure) = ResponseMemory::check_growth(bytes, limit) {
+            let now = Instant::now();
+            if now >= *self.deadline.get_or_insert(now + MEMORY_WAIT) {
+                return Err(failure);
+            }
+            sleep(MEMORY_CHECK_INTERVAL).await;
+        }
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Counts the response until it is encoded, and only then lets the next range grow.
+    fn count(self, mut response: pb::RangeResponse) -> pb::RangeResponse {
+        if let Some(last) = response.kvs.last_mut() {
+            let memory = Recipient::default().count(self.bytes);
+            last.key = memory.attach_to(std::mem::take(&mut last.key));
+        }
+        response
+    }
 }
 
 impl From<Option<KeyValue>> for Found {
@@ -147,23 +202,29 @@ impl Plan {
     pub(super) async fn read(
         &self,
         call: &CallContext,
+        json: Option<FromJson>,
     ) -> Result<(Revision, pb::RangeResponse), Failure> {
         self.check_revision(call).await?;
         let mut attempt = 0;
         loop {
             attempt += 1;
-            match self.read_once(call).await {
+            let mut growth = Growth { json, ..Growth::default() };
+            match self.read_once(call, &mut growth).await {
                 Err(failure)
                     if failure.code == Code::Compacted
                         && self.query.at.is_none()
                         && attempt < ATTEMPTS_MAX => {}
-                Ok((newest, found)) => return Ok((newest, self.finish(found))),
+                Ok((newest, found)) => return Ok((newest, growth.count(self.finish(found)))),
                 Err(failure) => return Err(failure),
             }
         }
     }
 
-    async fn read_once(&self, call: &CallContext) -> Result<(Revision, Found), Failure> {
+    async fn read_once(
+        &self,
+        call: &CallContext,
+        growth: &mut Growth,
+    ) -> Result<(Revision, Found), Failure> {
         if self.is_one_key() {
             return self.read_one(call).await;
         }
@@ -195,8 +256,8 @@ impl Plan {
             let query = RangeQuery { limit: left, ..from(key) };
             let (_, page) = ask(call, query, Consistency::Linearizable).await?;
             bytes += page.kvs.iter().map(KeyValue::cost).sum::<u64>();
-            next = self.add_page(&mut found, page, bytes)?;
-            wait_for_memory(bytes).await?;
+            let room = growth.grow_to(bytes as usize).await;
+            next = self.add_page(&mut found, page, room)?;
         }
         let is_counted_apart = self.query.limit.is_some() || self.query.count_only;
         if let Some(count) = known_count {
@@ -229,29 +290,24 @@ impl Plan {
         Ok(count.checked_sub(skipped))
     }
 
-    /// Adds a later page, with which the response would have `bytes`. Returns where to continue.
+    /// Adds a later page if there is room for it. Returns where to continue.
     fn add_page(
         &self,
         found: &mut Found,
         page: RangePage,
-        bytes: u64,
+        room: Result<(), Failure>,
     ) -> Result<Option<Bytes>, Failure> {
-        if bytes <= RESPONSE_BYTES_MAX {
-            if self.query.limit.is_none() {
-                found.count += page.count;
-            }
-            found.kvs.extend(page.kvs);
-            return Ok(page.more);
-        }
         // Only a client that paginates by key can continue after a shorter page.
-        if self.query.limit.is_none() || self.sort.is_some() {
-            let text = format!(
-                "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit in key order"
-            );
-            return Err(Failure::new(Code::Overloaded, text));
+        if room.is_err() && self.query.limit.is_some() && self.sort.is_none() {
+            found.is_cut = true;
+            return Ok(None);
         }
-        found.is_cut = true;
-        Ok(None)
+        room?;
+        if self.query.limit.is_none() {
+            found.count += page.count;
+        }
+        found.kvs.extend(page.kvs);
+        Ok(page.more)
     }
 
     /// Whether a point read, which is faster than a range, can serve this.
@@ -333,17 +389,6 @@ pub(super) fn rest_of(query: &RangeQuery, at: Revision, key: Bytes) -> RangeQuer
     }
 }
 
-/// Waits a while until the node has memory for a response of this size.
-async fn wait_for_memory(bytes: u64) -> Result<(), Failure> {
-    let end = Instant::now() + MEMORY_WAIT;
-    loop {
-        match ResponseMemory::check_growth(bytes as usize) {
-            Err(_) if Instant::now() < end => sleep(MEMORY_CHECK_INTERVAL).await,
-            result => return result,
-        }
-    }
-}
-
 /// Counts all keys of a range.
 pub(super) async fn count_keys(call: &CallContext, range: RangeQuery) -> Result<u64, Failure> {
     let (mut query, mut count) = (RangeQuery { count_only: true, limit: None, ..range }, 0);
@@ -383,7 +428,8 @@ mod tests {
                 more: Some("c".into()),
                 ..RangePage::default()
             };
-            assert_eq!(plan.add_page(&mut found, page, RESPONSE_BYTES_MAX + 1).ok()?, None);
+            let room = Err(Failure::new(Code::Overloaded, "no room"));
+            assert_eq!(plan.add_page(&mut found, page, room).ok()?, None);
             let response = plan.finish(found);
             Some((response.kvs.len(), response.more))
         };

@@ -39,4 +39,4 @@ pub mod stream;
 pub mod streaming;
 pub(crate) mod waiting_calls;
 
-pub use json::json_routes;
+pub use json::{FromJson, json_routes};

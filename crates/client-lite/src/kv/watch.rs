@@ -354,6 +354,8 @@ enum End {
     Again(Option<HeldBytes>),
     /// The node rejected the watch, or the connection failed.
     Failed(Failure),
+    /// The node serves the watch, but had no memory for a batch.
+    NoMemory(Failure),
     /// The [`Watch`] was dropped.
     Dropped,
 }
@@ -414,11 +416,13 @@ impl ShardWatch {
             if self.spec.from != before {
                 (call, pause) = (Call::read(), Duration::ZERO);
             }
+            if matches!(end, End::Failed(_)) {
+                has_failed_locally = local == Some(route.node);
+            }
             match end {
                 End::Dropped => return Ok(()),
                 End::Again(memory) => reserved = memory,
-                End::Failed(failure) => {
-                    has_failed_locally = local == Some(route.node);
+                End::Failed(failure) | End::NoMemory(failure) => {
                     // The stream may have started, and then outlived `deadline`.
                     let inner = self.keyspace.inner();
                     inner.after(failure, &mut call, &route, self.deadline()).await?;
@@ -494,6 +498,7 @@ impl ShardWatch {
         local: Option<NodeId>,
         deadline: Instant,
     ) -> End {
+        let mut has_started = false;
         loop {
             let next = self.keyspace.inner().next_item(&stream, route);
             let item = match self.on_started {
@@ -511,6 +516,7 @@ impl ShardWatch {
             };
             match item {
                 WatchItem::Started(from) => {
+                    has_started = true;
                     let from = *self.spec.from.get_or_insert(from);
                     if let Some(on_started) = self.on_started.take() {
                         let _ = on_started.send(Ok(from));
@@ -540,6 +546,9 @@ impl ShardWatch {
                 WatchItem::Observed(_) => {
                     let text = format!("a watch of shard {} got an election event", self.shard);
                     return End::Failed(Failure::new(Code::Internal, text));
+                }
+                WatchItem::Ended(failure) if has_started && failure.code == Code::Overloaded => {
+                    return End::NoMemory(failure);
                 }
                 WatchItem::Ended(failure) => return End::Failed(failure),
             }

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Feature, Happened, Retry};
-use atoll_client::observer::{CallMemory, HeldBytes, inherited};
+use atoll_client::observer::{self, CallMemory, HeldBytes, inherited};
 use atoll_client::{Bytes, Client, Stream, StreamPosition};
 use atoll_cluster::catalog::partitions::token_with_partition;
 use atoll_gateway::access::Login;
@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Status};
 
 use super::worker_state::{Member, WorkerState};
-use super::{check_join, position, ttl_of};
+use super::{PAGE_BYTES, check_join, position, ttl_of};
 use crate::kv::{TIMEOUT_MAX, invalid, keyspace_of, refused, time_to_serve};
 use crate::response_size::fitting;
 
@@ -149,6 +149,15 @@ async fn check_lease(
     let Some(member) = members.first() else { return Ok(()) };
     let (keyspace, home) = (stream.keyspace().name(), stream_home(stream.name()));
     login.check_renewal(call, (keyspace, &home), &[member.lease]).await.map(drop)
+}
+
+/// Whether a poll has failed only because its time is over, or the caller has no memory left.
+fn is_empty_poll(failure: &Failure) -> bool {
+    match failure.code {
+        Code::DeadlineExceeded => true,
+        Code::Overloaded => !CallMemory::current().has_room(PAGE_BYTES, observer::Fetch::Ahead),
+        _ => false,
+    }
 }
 
 impl Fetch {
@@ -355,7 +364,7 @@ impl Fetch {
             let deliveries = parts[at].deliveries(self.join.consumer.clone(), after, interval);
             async move {
                 match deliveries.await {
-                    Err(failure) if failure.code == Code::DeadlineExceeded => (at, Ok(Vec::new())),
+                    Err(failure) if is_empty_poll(&failure) => (at, Ok(Vec::new())),
                     result => (at, result),
                 }
             }

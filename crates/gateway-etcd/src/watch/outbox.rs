@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 
 use atoll_base::Revision;
 use atoll_client::observer::{CallMemory, Fetch, HeldBytes};
+use atoll_runtime::diagnostics::ResponseMemory;
 use atoll_runtime::mutex::lock;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
@@ -150,6 +151,9 @@ impl Outbox {
         &self,
         pieces: &mut dyn Iterator<Item = QueuedEvent>,
     ) -> Result<(), Refused> {
+        if !ResponseMemory::is_scarce() {
+            return self.try_put(pieces.map(Item::QueuedEvent));
+        }
         let items: Vec<Item> = pieces.map(Item::QueuedEvent).collect();
         // With the queue, because small events add up.
         let bytes = lock(&self.queue).bytes + items.iter().map(Item::cost).sum::<usize>();

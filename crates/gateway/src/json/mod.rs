@@ -101,6 +101,7 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(path);
     *request.headers_mut() = metadata;
+    request.extensions_mut().insert(FromJson);
     let (response, counter) = call(request);
     if let Some(call) = &counter.0 {
         call.expect_growth(dialect.growth_factor_max());
@@ -117,6 +118,10 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     };
     responses.into_response().await
 }
+
+/// As an extension of a request, it says that the responses will be sent as JSON.
+#[derive(Clone, Copy, Debug)]
+pub struct FromJson;
 
 /// Returns the path of the gRPC method that the path of a JSON request stands for.
 pub(crate) fn grpc_path(json_path: &str) -> Option<&'static str> {

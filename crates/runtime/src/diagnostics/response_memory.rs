@@ -3,15 +3,16 @@
 //! A request of a few bytes can have a response of megabytes, and a caller may send thousands
 //! without reading any. So responses count, encoded or not, in one total for the process. When that
 //! is high, each keyspace, connection and user gets a share of what is still free. Only callers that
-//! hold little can fill the last quarter, however much the others have left unread.
+//! hold little can fill the last sixth, however much the others have left unread.
 //!
 //! Memory is checked where data enters a call, and never between there and the socket. So a client
 //! that reads always frees memory. Refused events and deliveries are read again from their shard.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{Code, Failure, Retry, ShardId};
 use atoll_cluster::{ResponseBody, ShardResponse};
 use bytes::Bytes;
 
@@ -31,9 +32,11 @@ const SCARCE_BYTES: usize = 128 << 20;
 /// From this total on, commands beyond a share lose their replies. They can't be refused, since they
 /// are applied.
 const REPLIES_BYTES_MAX: usize = 256 << 20;
-/// A response of many pages that is larger than `HUGE_BYTES_MIN` must fit below this total.
-const HUGE_BYTES_MAX: usize = 288 << 20;
-const HUGE_BYTES_MIN: usize = 16 << 20;
+/// A caller that holds less may exceed its keyspace's share, up to a total of `EXEMPT_BYTES_MAX`.
+const LITTLE_BYTES: usize = 1 << 20;
+const EXEMPT_BYTES_MAX: usize = 376 << 20;
+/// The advice beyond a share. Each retry reads the data again, and uses up the budget for retries.
+const SHARE_RETRY: Retry = Retry::After(Duration::from_millis(500));
 /// Shares are computed as if at least this much were free, so that a caller that reads its responses
 /// keeps a few in flight.
 const FREE_BYTES_MIN: usize = 16 << 20;
@@ -96,7 +99,8 @@ impl ResponseMemory {
     }
 
     /// Whether so much is held that [`Recipient::refusal`] may refuse a response.
-    pub(super) fn is_scarce() -> bool {
+    #[must_use]
+    pub fn is_scarce() -> bool {
         HELD_BYTES.load(Relaxed) >= SCARCE_BYTES
     }
 
@@ -108,15 +112,15 @@ impl ResponseMemory {
     /// Checks a response of many pages that has grown to this size, and does not count yet.
     ///
     /// # Errors
-    /// `Overloaded` if it would take the memory that is kept for callers that hold little.
-    pub fn check_growth(bytes: usize) -> Result<(), Failure> {
+    /// `Overloaded` if the total would exceed `limit` with it.
+    pub fn check_growth(bytes: usize, limit: usize) -> Result<(), Failure> {
         let all = HELD_BYTES.load(Relaxed);
-        if bytes <= HUGE_BYTES_MIN || all + bytes <= HUGE_BYTES_MAX {
+        if all + bytes <= limit {
             return Ok(());
         }
         let text = format!(
             "read of over {bytes} bytes refused: {all} bytes of large responses wait for their \
-             callers, limit {HUGE_BYTES_MAX} with such a read"
+             callers, limit {limit} with such a read"
         );
         Err(Failure::new(Code::Overloaded, text))
     }
@@ -266,9 +270,14 @@ impl Recipient<'_> {
         if is_large && held >= BYTES_MAX {
             return Some(Shortage { held, limit: BYTES_MAX, holder: None });
         }
-        let shard = self.shard.filter(|_| is_large);
+        let is_exempt = || held + bytes <= EXEMPT_BYTES_MAX && self.holds_little();
+        let shard = self.shard.filter(|_| is_large && !is_exempt());
         let holder = Self { shard, ..self }.beyond_share(free_bytes(held))?;
         Some(Shortage { held, limit, holder: Some(holder) })
+    }
+
+    fn holds_little(self) -> bool {
+        Self { shard: None, ..self }.holders().iter().all(|it| SHARES.held_by(it) < LITTLE_BYTES)
     }
 
     /// A keyspace has many callers, so its share is larger than what a few of them can hold.
@@ -307,12 +316,17 @@ impl Shortage {
             }
             _ => (Code::Overloaded, "read refused"),
         };
+        let must_wait = holder.is_some() && code == Code::Overloaded;
         let share = holder.map(|it| format!(", and its {} has its share", it.kind()));
         let text = format!(
             "{what}: {held} bytes of large responses wait for their callers, limit {limit}{}",
             share.unwrap_or_default()
         );
-        Failure::new(code, text)
+        let mut failure = Failure::new(code, text);
+        if must_wait {
+            failure.retry = SHARE_RETRY;
+        }
+        failure
     }
 }
 

@@ -140,6 +140,7 @@ async fn unread_json_counts_against_its_keyspace() {
     let keys = client.keyspace("default");
     keys.put("k", vec![b'x'; 100_000]).await.unwrap();
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
+    keys.put("medium", vec![0; 2 << 20]).await.unwrap();
 
     // 240 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
     let get = pb::GetRequest { key: "bitmap".into(), ..Default::default() }.encode_to_vec();
@@ -156,21 +157,53 @@ async fn unread_json_counts_against_its_keyspace() {
     let (status, second) = get_bitmap();
     assert_eq!(status, 200);
 
+    // Only a caller that holds little is still served in this keyspace.
+    let connection = Stalled::connect(&cluster).await;
+    let get = async |keyspace: &str, key: &'static str, seconds: u64| {
+        let get =
+            pb::GetRequest { keyspace: keyspace.into(), key: key.into(), ..Default::default() };
+        let request = post("/atoll.v1.Kv/Get").header("grpc-timeout", format!("{seconds}S"));
+        connection.send(request, &get.encode_to_vec()).await.await.unwrap()
+    };
+    let medium = get("default", "medium", 60).await;
+    assert!(has_succeeded(&medium));
+
     // On a slow machine, a call may time out before it is refused.
-    let get = json!({ "key": "k" });
     let began = Instant::now();
     for seconds in 1.. {
-        let timeout = format!("grpc-timeout: {seconds}S\r\n");
-        let (status, body) = http_json(&address, "POST /v1/kv/get", &timeout, &get).unwrap();
-        assert_ne!(status, 200);
-        if body.to_string().contains("its keyspace has its share") {
+        let status = Status::from_header_map(get("default", "k", seconds).await.headers()).unwrap();
+        if status.message().contains("its keyspace has its share") {
             break;
         }
-        assert!(began.elapsed() < LONG, "{body}");
+        assert!(began.elapsed() < LONG, "{status}");
     }
-    call(&cluster, "kv/get", &json!({ "keyspace": "other", "key": "k" }));
+    assert!(has_succeeded(&get("other", "k", 60).await));
     drop((first, second));
-    call(&cluster, "kv/get", &get);
+    assert!(has_succeeded(&get("default", "k", 60).await));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_ranges_take_turns() {
+    let cluster = Cluster::start(1, &[]).await;
+    // This creates the keyspace.
+    assert!(has_succeeded(&replace(&Stalled::connect(&cluster).await, "other".into()).await));
+    let keys = cluster.client(LONG).await.keyspace("etcd");
+    for n in 0..25 {
+        keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
+    }
+    let range = async || {
+        let range =
+            etcd::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let connection = Stalled::connect(&cluster).await;
+        connection.begin("/etcdserverpb.KV/Range", "", &range.encode_to_vec()).await.await.unwrap()
+    };
+
+    // Each has 200 MiB. Both succeed if the first response is released.
+    let released = async || has_succeeded(&range().await);
+    assert_eq!(tokio::join!(released(), released()), (true, true));
+    let (first, second) = tokio::join!(range(), range());
+    assert_ne!(has_succeeded(&first), has_succeeded(&second));
+    keys.get("k0").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,10 +278,21 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
     let other = Stalled::connect(&cluster).await;
     assert!(has_succeeded(&replace(&other, "k34".into()).await));
 
+    // The range now has 74 MiB, of which about 60 MiB fit.
+    for n in 0..4 {
+        keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
+    }
+    let reader = Stalled::with_window(&cluster, 64 << 20).await;
+    let limited = etcd::RangeRequest { limit: 100, ..range }.encode_to_vec();
+    let response = reader.begin("/etcdserverpb.KV/Range", "", &limited).await;
+    let mut body = response.await.unwrap().into_body();
+    let mut encoded = Vec::new();
+    while let Some(data) = within("the page", LONG, body.data()).await {
+        encoded.extend_from_slice(&data.unwrap());
+    }
+    assert!(etcd::RangeResponse::decode(&encoded[5..]).unwrap().more);
+
     // A second caller takes all that it can get, in the same keyspace.
-    let response = other.begin("/etcdserverpb.KV/Range", "", &range.encode_to_vec()).await;
-    let status = Status::from_header_map(response.await.unwrap().headers());
-    assert_eq!(status.map(|it| it.code()), Some(tonic::Code::ResourceExhausted));
     for n in 20..33 {
         unread.push(replace(&other, format!("k{n}")).await);
     }

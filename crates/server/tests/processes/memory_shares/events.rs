@@ -136,6 +136,11 @@ async fn sessions_and_workers_pause_while_their_user_has_its_share() {
     let request = Some(pb::stream_consume_request::Request::Join(join("consume")));
     let requests = stream::iter([pb::StreamConsumeRequest { request }]).chain(stream::pending());
     let mut consumed = streams.consume(app.request(requests)).await.unwrap().into_inner();
+    // Without `wait_ms`, a call waits for a quarter of the TTL.
+    let brief = Some(pb::StreamJoin { ttl_ms: 4000, ..join("brief") });
+    let mut request = pb::StreamFetchRequest { join: brief, wait_ms: 0, ..Default::default() };
+    request.worker = streams.fetch(app.request(request.clone())).await.unwrap().into_inner().worker;
+    assert!(streams.fetch(app.request(request)).await.unwrap().into_inner().deliveries.is_empty());
     let mut fetch = async |worker: &str, wait_ms| {
         let join = Some(join("fetch"));
         let request =
