@@ -121,6 +121,14 @@ impl TxnOp {
     }
 }
 
+/// The number of ranges of current keys that a transaction names, in either branch.
+#[must_use]
+pub fn count_ranges(txn: &TxnOp) -> u64 {
+    let mut count = 0;
+    accesses(txn, &mut |_, _, end| count += u64::from(*end != KeyEnd::Single));
+    count
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,7 +40,7 @@ mod usage;
 
 use std::collections::BTreeSet;
 
-use atoll_api::access::{Access, accesses, accesses_of, leases};
+use atoll_api::access::{Access, accesses, accesses_of, count_ranges, leases};
 use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
@@ -57,7 +57,7 @@ pub use self::usage::INTENT_BYTES_MAX;
 use self::usage::{INTENTS_MAX, RANGE_LOCKS_MAX};
 use crate::apply::ApplyBatch;
 use crate::error::{MachineError, damaged};
-use crate::kv::{Stop, check_covers, check_holds, count_ranges, holds_in_range, refuse};
+use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::metered::{Meter, VISITED_BYTES_MAX};

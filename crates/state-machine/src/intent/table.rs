@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use atoll_api::access::{Access, accesses};
+use atoll_api::access::{Access, accesses, count_ranges};
 use atoll_api::command_codec::{DEPTH_MAX, decode_txn, encode_txn};
 use atoll_api::resource::Resource;
 use atoll_api::{Guard, KeyEnd, PartKey, TxnId, TxnOp};
@@ -15,7 +15,6 @@ use bytes::Bytes;
 use super::range_locks::{RangeLock, RangeLocks};
 use super::usage::{INTENT_BYTES_MAX, INTENTS_MAX, RANGE_LOCKS_MAX, Usage};
 use crate::keys::{self, Scope, parse_txn_key};
-use crate::kv::count_ranges;
 use crate::overlay::Overlay;
 use crate::shares::{User, read_head, write_head};
 

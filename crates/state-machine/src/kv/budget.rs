@@ -9,7 +9,7 @@
 //! Both decide replies, so they apply only if the shard's rules have [`Feature::Budgets`]. A change
 //! of these numbers, or of what is counted, needs new rules. [`Feature::WorkBudgets`] counts more.
 
-use atoll_api::access::accesses;
+use atoll_api::access::count_ranges;
 use atoll_api::pull_op::PullOp;
 use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
 use atoll_base::{Code, Feature};
@@ -191,13 +191,6 @@ impl Sizes {
         self.replaced += bytes;
         self.returned += if is_returned { bytes } else { 0 };
     }
-}
-
-/// The number of ranges of current keys that a transaction names, in either branch.
-pub(crate) fn count_ranges(txn: &TxnOp) -> u64 {
-    let mut count = 0;
-    accesses(txn, &mut |_, _, end| count += u64::from(*end != KeyEnd::Single));
-    count
 }
 
 /// Most transactions compare one key and then put or get it. They are not run twice.

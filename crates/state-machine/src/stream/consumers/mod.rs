@@ -1,5 +1,6 @@
 //! Consumers and their workers: deliveries, delays, retries and dead letters.
 
+mod admission;
 pub(super) mod backlog;
 pub(super) mod consumer;
 pub(super) mod dead_letters;
