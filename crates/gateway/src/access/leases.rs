@@ -14,6 +14,7 @@ use atoll_runtime::mutex::lock;
 use atoll_state_machine::{KeyEnd, KeyRange, Op};
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use super::Login;
 use super::login::CallerRights;
@@ -75,6 +76,7 @@ impl Login {
             user: caller.user.clone(),
             rights: caller.rights.clone(),
             usage: check.usage,
+            began: Instant::now(),
             attached: if check.usage == LeaseUse::Attach {
                 check.leases.clone()
             } else {
@@ -134,6 +136,7 @@ struct Search {
     user: Option<String>,
     rights: Arc<Rights>,
     usage: LeaseUse,
+    began: Instant,
     /// All names that the request attaches, in the order of their leases.
     attached: Vec<LeaseAt>,
 }
@@ -238,7 +241,10 @@ impl Search {
                     return Ok(search.await?.is_none());
                 }
                 // Another shard that is down must not end the leases of this keepalive.
-                Ok(matches!(tokio::time::timeout(OTHER_COPIES_TIMEOUT, search).await, Ok(Ok(None))))
+                Ok(matches!(
+                    timeout_at(self.began + OTHER_COPIES_TIMEOUT, search).await,
+                    Ok(Ok(None))
+                ))
             }
             LeaseUse::Show => Ok(false),
         }

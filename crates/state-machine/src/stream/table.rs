@@ -293,11 +293,11 @@ impl StreamTable {
             if self.live(&name).is_err() {
                 continue;
             }
-            self.delete_consumers(&name, step);
-            self.delete_controls(&name, step);
             if let Ok(stream) = self.live_mut(&name) {
                 stream.is_deleted = true;
             }
+            self.delete_consumers(&name, step);
+            self.delete_controls(&name, step);
             let stream = name.clone();
             step.effects.push(Effect::Stream(StreamEffect::Changed { stream }));
             self.removable.insert(name);

@@ -9,7 +9,6 @@ use super::subjects::{Lookup, Summary};
 use crate::error::MachineError;
 use crate::kv::Stop;
 use crate::lock::Step;
-use crate::stream::consumers::dead_letters::for_all_consumers;
 use crate::stream::messages::publish::{Encoded, check_messages, check_space};
 use crate::stream::state::StreamState;
 use crate::stream::table::StreamTable;
@@ -40,9 +39,7 @@ impl StreamTable {
                 results.push(Ok(Appended { offset, duplicate: true }));
                 continue;
             }
-            let (stamp, allows_ttl) = (stream.next_stamp(step), stream.allows_ttl());
-            let record =
-                Encoded::new(&for_all_consumers(message, step), stamp, step.clock, allows_ttl);
+            let record = Encoded::published(message, stream, step);
             let bytes = record.bytes.len() as u64;
             if let Some(cause) = stream.rejection(name, one, (bytes, rollups_left), step)? {
                 // A stream without extras fails the whole command, as it does other publishes.

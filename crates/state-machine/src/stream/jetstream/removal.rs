@@ -133,7 +133,7 @@ impl StreamState {
     /// charged, because a replica that has restarted builds it when the others don't.
     pub(crate) fn reset_filter_index(&mut self, step: &Step<'_, '_>) {
         self.filters.take();
-        if self.extended.is_some() {
+        if self.extended.is_some() && !self.is_deleted {
             let pulls = self.consumers.values().filter_map(|it| it.pull.as_ref());
             let filters: usize = pulls.map(|pull| pull.options.filters.len()).sum();
             step.charge(INDEX_STEP_BYTES * (self.consumers.len() + filters) as u64);
