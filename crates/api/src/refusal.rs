@@ -176,6 +176,9 @@ refusals! {
     /// A user has as many leases in a shard as one user may have.
     LeaseShare { user: &'a str, count: u64, shard: u64, limit: u64 } = Overloaded,
         "user {user} has {count} leases in shard {shard}, limit for this user {limit}";
+    /// A range of etcd's API is too large for one response.
+    RangeTooLarge { limit: u64 } = Overloaded,
+        "the range holds over {limit} bytes, paginate with a limit in key order";
     /// A new partitioned stream would give a user more shards than one user may have.
     ShardShare { user: &'a str, count: u64, limit: u64 } = PreconditionFailed,
         "user {user} would have {count} partitions, limit for this user {limit}";

@@ -11,6 +11,7 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
 use atoll_runtime::diagnostics::{Recipient, ResponseMemory};
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -94,10 +95,7 @@ impl Growth {
     /// Waits a while until the node has memory for a response of this size.
     async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
         if bytes as u64 > RESPONSE_BYTES_MAX {
-            let text = format!(
-                "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit in key order"
-            );
-            return Err(Failure::new(Code::Overloaded, text));
+            return Err(Refusal::RangeTooLarge { limit: RESPONSE_BYTES_MAX }.into());
         }
         if bytes <= HUGE_BYTES_MIN {
             return Ok(());

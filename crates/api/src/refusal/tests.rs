@@ -146,6 +146,11 @@ fn released_about_quotas(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             "user NAME has 9 leases in shard 2, limit for this user 8",
         ),
         (
+            RangeTooLarge { limit: 8 },
+            Overloaded,
+            "the range holds over 8 bytes, paginate with a limit in key order",
+        ),
+        (
             ShardShare { user: name, count: 9, limit: 8 },
             PreconditionFailed,
             "user NAME would have 9 partitions, limit for this user 8",

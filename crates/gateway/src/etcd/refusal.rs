@@ -101,7 +101,7 @@ fn translate(refusal: Refusal<'_>) -> Option<Status> {
         Refusal::DuplicateKey => return Some(duplicate_key()),
         Refusal::CertificateRequired => return Some(no_certificate()),
         // etcd has no such limit, and "too many requests" would advise a retry.
-        Refusal::LeaseShare { .. } => {
+        Refusal::LeaseShare { .. } | Refusal::RangeTooLarge { .. } => {
             return Some(Status::resource_exhausted(format!("etcdserver: {refusal}")));
         }
         Refusal::UserExists { .. }

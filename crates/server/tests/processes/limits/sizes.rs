@@ -219,7 +219,7 @@ pub(super) const LARGE: &[SizeLimit] = rows! {
         let delete = etcd::DeleteRangeRequest { key, range_end, prev_kv: false };
         team.etcd(Request::RequestDeleteRange(delete)).await
     };
-    "etcd: inside a transaction | 20,000 keys", 20_000, "20000", |team, n| {
+    "etcd: inside a transaction | 20,000 keys", 20_000, "txn was applied", |team, n| {
         team.fill(n, 0).await?;
         let range = Request::RequestRange(team.etcd_range(0..n));
         team.etcd(etcd_txn([etcd_put(team.user, 0), range])).await
