@@ -1,6 +1,7 @@
 //! Completes the checks that depend on what a lease holds, by asking the leaders of its shards.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use atoll_runtime::mutex::lock;
 use atoll_state_machine::{KeyEnd, KeyRange, Op};
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use super::Login;
 use super::login::CallerRights;
@@ -76,7 +77,7 @@ impl Login {
             user: caller.user.clone(),
             rights: caller.rights.clone(),
             usage: check.usage,
-            began: Instant::now(),
+            has_timed_out: AtomicBool::new(false),
             attached: if check.usage == LeaseUse::Attach {
                 check.leases.clone()
             } else {
@@ -136,7 +137,8 @@ struct Search {
     user: Option<String>,
     rights: Arc<Rights>,
     usage: LeaseUse,
-    began: Instant,
+    /// Whether a search for the other copies of a lease has timed out.
+    has_timed_out: AtomicBool,
     /// All names that the request attaches, in the order of their leases.
     attached: Vec<LeaseAt>,
 }
@@ -241,10 +243,12 @@ impl Search {
                     return Ok(search.await?.is_none());
                 }
                 // Another shard that is down must not end the leases of this keepalive.
-                Ok(matches!(
-                    timeout_at(self.began + OTHER_COPIES_TIMEOUT, search).await,
-                    Ok(Ok(None))
-                ))
+                if self.has_timed_out.load(Relaxed) {
+                    return Ok(false);
+                }
+                let found = timeout(OTHER_COPIES_TIMEOUT, search).await;
+                self.has_timed_out.fetch_or(found.is_err(), Relaxed);
+                Ok(matches!(found, Ok(Ok(None))))
             }
             LeaseUse::Show => Ok(false),
         }
