@@ -175,6 +175,12 @@ impl PullOp {
                 w.u8(7).bytes(consumer).list(reported, |offset, w| _ = w.varint(*offset));
             }
             Self::AllowTtl => _ = w.u8(8),
+            Self::SettleDated { consumer, verdicts } => {
+                w.u8(9).bytes(consumer).list(verdicts, |(offset, verdict, time), w| {
+                    verdict.encode(w.varint(*offset));
+                    w.varint(*time);
+                });
+            }
         }
     }
 
@@ -216,6 +222,12 @@ impl PullOp {
                 reported: r.list("offsets", |r| r.varint("offset"))?,
             },
             8 => Self::AllowTtl,
+            9 => Self::SettleDated {
+                consumer: r.bytes("consumer name")?,
+                verdicts: r.list("verdicts", |r| {
+                    Ok((r.varint("offset")?, Verdict::decode(r)?, r.varint("time")?))
+                })?,
+            },
             other => return Err(unknown("pull command", other)),
         })
     }

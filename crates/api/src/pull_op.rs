@@ -289,6 +289,16 @@ pub enum PullOp {
     },
     /// Sets [`Extras::allows_ttl`]. Since format 5.
     AllowTtl,
+    /// As [`Self::Settle`]. A stream that is restored or created again gives old offsets to new
+    /// messages. If it removes settled messages, it ignores an ack or term of an earlier message at
+    /// such an offset. Since format 6.
+    SettleDated {
+        /// The consumer.
+        consumer: Bytes,
+        /// The verdicts with their offsets, and when their messages were appended: milliseconds
+        /// since 1970, or 0 if that is unknown.
+        verdicts: Vec<(u64, Verdict, u64)>,
+    },
 }
 
 /// One delivery of a message.

@@ -304,6 +304,8 @@ features! {
         SessionArchive = "archived sessions",
         /// The shard decides whether a past revision is compacted for etcd's clients.
         EtcdCompactionChecks = "checks of etcd's compactions",
+        /// A verdict of a pull consumer names the time of its message.
+        DatedVerdicts = "dated acknowledgements",
         /// The shard keeps the rules of sealed streams, denied removals, TTLs and work queues.
         StreamProtection = "protection of messages",
         /// Streams, locks, transactions, fencing marks and sessions count against their user's share.

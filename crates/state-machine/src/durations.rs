@@ -30,6 +30,9 @@ impl StateMachine {
             Op::Stream(StreamOp::Pull { op: PullOp::Settle { verdicts, .. }, .. }) => {
                 verdicts.iter().any(|(_, it)| matches!(it, Verdict::Nak { delay_ms: 1.. }))
             }
+            Op::Stream(StreamOp::Pull { op: PullOp::SettleDated { verdicts, .. }, .. }) => {
+                verdicts.iter().any(|(_, it, _)| matches!(it, Verdict::Nak { delay_ms: 1.. }))
+            }
             op => {
                 let command = op.describe();
                 let conditional = command.conditional_messages.iter().map(|it| &it.message);

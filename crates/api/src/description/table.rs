@@ -448,6 +448,10 @@ impl<'a> Description<'a> {
             | PullOp::Remove { .. }
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
+            PullOp::SettleDated { .. } => Self {
+                extension: Some(Feature::DatedVerdicts),
+                ..base(Right::ReadWrite, Space::Frees)
+            },
             PullOp::AllowTtl => Self {
                 extension: Some(Feature::MessageTtls),
                 ..base(Right::ReadWrite, Space::Frees)

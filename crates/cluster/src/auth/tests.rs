@@ -255,6 +255,7 @@ fn pull_commands_need_read_and_write_unless_they_only_add() {
         (configure(false), false),
         (PullOp::Remove { from: 0, before: 9, filter: None }, false),
         (PullOp::Take { consumer: "c".into(), version: 1, offsets: vec![1], cursor: 2 }, false),
+        (PullOp::SettleDated { consumer: "c".into(), verdicts: Vec::new() }, false),
         (PullOp::Settle { consumer: "c".into(), verdicts: Vec::new() }, false),
     ] {
         let op = Op::Stream(StreamOp::Pull { stream: "a".into(), op });

@@ -23,6 +23,8 @@ pub(super) struct Ack<'a> {
     pub(super) stream: &'a str,
     pub(super) consumer: &'a str,
     pub(super) offset: u64,
+    /// When the message was appended, milliseconds since 1970.
+    pub(super) time: u64,
     pub(super) sent: Sent,
     pub(super) verdict: Verdict,
     /// The pull request that follows `+NXT`.
@@ -73,7 +75,9 @@ impl<'a> Ack<'a> {
         let (stream, consumer) = (tokens.next()?, tokens.next()?);
         let deliveries = tokens.next()?.parse().unwrap_or(0);
         let offset = tokens.next()?.parse().ok()?;
-        let sequence = tokens.next().filter(|_| tokens.count() == 2)?.parse().unwrap_or(0);
+        let sequence = tokens.next()?.parse().unwrap_or(0);
+        let time =
+            tokens.next().filter(|_| tokens.count() == 1)?.parse().unwrap_or(0) / NANOS_PER_MS;
         let reason = body.strip_prefix(b"+TERM").unwrap_or_default().trim_ascii();
         let next = body.strip_prefix(b"+NXT");
         let verdict = match body {
@@ -87,7 +91,7 @@ impl<'a> Ack<'a> {
             _ => return None,
         };
         let sent = Sent { sequence, deliveries };
-        Some(Self { account, stream, consumer, offset, sent, verdict, next, reason })
+        Some(Self { account, stream, consumer, offset, time, sent, verdict, next, reason })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::Failure;
+use atoll_base::{ClusterFormat, Failure, Feature};
 use atoll_client::Stream;
 use atoll_client::pull::{
     PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
@@ -124,6 +124,21 @@ impl Consumer {
 
     pub(super) async fn settle(&self, verdicts: Vec<(u64, Verdict)>) -> Result<(), Failure> {
         let op = PullOp::Settle { consumer: self.name.clone(), verdicts };
+        self.stream.pull_command(op).await.map(drop)
+    }
+
+    /// Applies [`PullOp::SettleDated`], or leaves the times out if the cluster lacks that command.
+    pub(super) async fn settle_dated(
+        &self,
+        verdicts: Vec<(u64, Verdict, u64)>,
+        format: ClusterFormat,
+    ) -> Result<(), Failure> {
+        if !format.has(Feature::DatedVerdicts) {
+            return self
+                .settle(verdicts.iter().map(|&(offset, it, _)| (offset, it)).collect())
+                .await;
+        }
+        let op = PullOp::SettleDated { consumer: self.name.clone(), verdicts };
         self.stream.pull_command(op).await.map(drop)
     }
 

@@ -148,11 +148,12 @@ impl Session {
                 let stream = self.node.streams.open_in(&login, &keyspace, stream, ACK_RIGHT)?;
                 let consumer = Consumer::new(stream, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
-                let verdicts = all.iter().map(|it| (it.offset, it.verdict));
+                let verdicts = all.iter().map(|it| (it.offset, it.verdict, it.time));
+                let format = self.node.ctx.format();
                 let (terminated, others) =
-                    verdicts.partition::<Vec<_>, _>(|(_, it)| *it == Verdict::Term);
+                    verdicts.partition::<Vec<_>, _>(|(_, it, _)| *it == Verdict::Term);
                 if !others.is_empty() {
-                    consumer.settle(others).await?;
+                    consumer.settle_dated(others, format).await?;
                 }
                 let mut refused = None;
                 if !terminated.is_empty() {
@@ -160,7 +161,7 @@ impl Session {
                     // Without its advisory a termination has no effect (JETSTREAM-6).
                     let is_settled =
                         matches!(timeout(ADVISORY_TIMEOUT, reported).await, Ok(Ok(())))
-                            && consumer.settle(terminated).await.is_ok();
+                            && consumer.settle_dated(terminated, format).await.is_ok();
                     refused = (!is_settled).then_some(Verdict::Term);
                 }
                 if all.iter().any(|it| matches!(it.verdict, Verdict::Nak { .. })) {

@@ -244,7 +244,7 @@ impl Lane {
         self.count_sizes();
         self.serve_scrubs();
         self.turn.stream_views.expire(self.turn.now);
-        // A shard that is listed twice would get two budgets in the next turn.
+        // A shard that is listed twice would apply its second batch without seeing the first.
         let mut busy = BTreeSet::new();
         self.touched.retain(|shard| busy.insert(*shard));
         for shard in touched.drain(..) {

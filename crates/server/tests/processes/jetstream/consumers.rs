@@ -261,3 +261,21 @@ async fn pause_is_the_same_state_as_that_of_atolls_own_api() {
         stream.limit("c", limits).await.is_err_and(|it| it.message.contains("max_ack_pending"))
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_ack_removes_no_other_job_with_the_same_sequence() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let mut deliveries = Vec::new();
+    for job in ["old", "new"] {
+        nats.call("STREAM.DELETE.Q", Value::Null).await;
+        nats.add_stream("Q", json!({ "retention": "workqueue" })).await;
+        nats.add_consumer("Q.c", json!({})).await;
+        assert_eq!(nats.store("Q.job", "", job).await["seq"], 1);
+        deliveries.extend(nats.pull("Q.c", json!({ "batch": 1 })).await);
+    }
+    for (delivery, left) in deliveries.iter().zip([1, 0]) {
+        nats.ack(delivery, "+ACK").await;
+        assert_eq!(nats.must("STREAM.INFO.Q", Value::Null).await["state"]["messages"], left);
+    }
+}

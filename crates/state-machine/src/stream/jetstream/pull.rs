@@ -13,6 +13,8 @@
 //!                            due
 //! ```
 
+use std::collections::btree_map::{BTreeMap, Entry};
+
 use atoll_api::pull_op::{
     Acks, Keep, METADATA_BYTES_MAX, PullOp, PullOptions, PullReply, SUBJECT_BYTES_MAX, Sent, Start,
     TAKEN_MAX, VERDICTS_MAX, Verdict, WAITS_MAX,
@@ -33,7 +35,7 @@ use crate::metered::Meter;
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::stream::consumers::consumer::{Consumer, Open, State};
 use crate::stream::consumers::delay::{Delay, Now};
-use crate::stream::records::stored::{decode, offset_since};
+use crate::stream::records::stored::{decode, offset_since, read_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, check_length, no_consumer, text, too_many_consumers};
 use crate::stream::{PULL_CONSUMERS_MAX, PULL_OPEN_MAX};
@@ -55,6 +57,7 @@ impl StreamTable {
         if let PullOp::PutConsumer { name: consumer, .. }
         | PullOp::Take { consumer, .. }
         | PullOp::Settle { consumer, .. }
+        | PullOp::SettleDated { consumer, .. }
         | PullOp::Report { consumer, .. } = &op
         {
             check_length("consumer name", consumer)?;
@@ -93,6 +96,11 @@ impl StreamTable {
                 self.live_mut(name)?.settle((name, &consumer), &verdicts, step)?;
                 self.handled += verdicts.len() as u64;
                 PullReply::Done
+            }
+            PullOp::SettleDated { consumer, verdicts } => {
+                let verdicts =
+                    self.live(name)?.current_verdicts((name, &consumer), &verdicts, step)?;
+                return self.pull(name, PullOp::Settle { consumer, verdicts }, step);
             }
             PullOp::Report { consumer, reported } => {
                 let stream = self.live_mut(name)?;
@@ -327,6 +335,38 @@ impl StreamState {
             false => PULL_OPEN_MAX.saturating_sub(open),
         };
         below_max.min(room)
+    }
+
+    /// Leaves out the verdicts that [`PullOp::SettleDated`] ignores.
+    fn current_verdicts(
+        &self,
+        names: Names<'_>,
+        verdicts: &[(u64, Verdict, u64)],
+        step: &Step<'_, '_>,
+    ) -> Result<Vec<(u64, Verdict)>, Stop> {
+        check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
+        let (found, _) = self.pull_consumer(names)?;
+        let (mut current, mut stamps) = (Vec::with_capacity(verdicts.len()), BTreeMap::new());
+        for &(offset, verdict, time) in verdicts {
+            let removes =
+                self.follows_consumers() && matches!(verdict, Verdict::Ack | Verdict::Term);
+            // An ack may also settle earlier messages, whose stamps are not later.
+            if removes
+                && time > 0
+                && let Some((&open, _)) = found.open().range(..=offset).next_back()
+            {
+                if let Entry::Vacant(unknown) = stamps.entry(open) {
+                    let stored = read_message(step.scope, &*step.overlay, names.0, open)?;
+                    step.charge(stored.len() as u64);
+                    unknown.insert(decode(step.scope, open, stored)?.0.appended_at.0);
+                }
+                if time < stamps[&open] {
+                    continue;
+                }
+            }
+            current.push((offset, verdict));
+        }
+        Ok(current)
     }
 
     /// Claims messages (STREAM-10).

@@ -228,3 +228,11 @@ fn views_of_format_4_have_not_changed() {
         assert_eq!(checked(&response, ViewResponse::encode, ViewResponse::decode), bytes);
     }
 }
+
+#[test]
+fn dated_verdicts_have_golden_bytes() {
+    let op = PullOp::SettleDated { consumer: "c".into(), verdicts: vec![(5, Verdict::Term, 7)] };
+    let mut w = atoll_base::codec::Writer::default();
+    op.encode(&mut w);
+    assert_eq!(w.finish(), [9, 1, b'c', 1, 5, 3, 7]);
+}
