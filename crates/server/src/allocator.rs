@@ -17,6 +17,7 @@ pub(crate) const SHORT_DELAY_MS: c_long = 200;
 
 /// Makes arenas smaller, unless `MIMALLOC_ARENA_RESERVE` sets their size. A whole arena counts
 /// against `RLIMIT_DATA`, and above that limit allocations can fail while the arena has room.
+/// Arenas are never unmapped, so huge objects stay out of them: each could need another one.
 ///
 /// Runs before `main`, because Rust's runtime allocates, which maps the first arena.
 #[cfg(target_os = "linux")]
@@ -28,12 +29,18 @@ static SET_ARENA_SIZE: extern "C" fn() = {
     const ARENA_RESERVE: c_int = 23;
     const DEFAULT_KIB: c_long = 1 << 20;
     const SMALL_KIB: c_long = 128 << 10;
+    /// `mi_option_arena_max_object_size`: an object of more KiB gets a mapping of its own.
+    const ARENA_OBJECT_MAX: c_int = 45;
+    const DEFAULT_OBJECT_KIB: c_long = 2 << 20;
 
     extern "C" fn set() {
         // SAFETY: as in `set_purge_delay`. Neither function needs Rust's runtime.
         unsafe {
             if libmimalloc_sys::mi_option_get(ARENA_RESERVE) == DEFAULT_KIB {
                 libmimalloc_sys::mi_option_set(ARENA_RESERVE, SMALL_KIB);
+            }
+            if libmimalloc_sys::mi_option_get(ARENA_OBJECT_MAX) == DEFAULT_OBJECT_KIB {
+                libmimalloc_sys::mi_option_set(ARENA_OBJECT_MAX, SMALL_KIB / 4);
             }
         }
     }
