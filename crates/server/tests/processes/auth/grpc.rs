@@ -185,8 +185,12 @@ async fn many_wrong_passwords_are_bounded_and_never_logged() {
     let mut cluster = Cluster::start(1, &["--log-level=debug"]).await;
     enable(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
-    let users = ["app", "wrong-horse"].repeat(200).into_iter();
-    let logins: JoinSet<_> = users.map(|u| app.clone().authenticate(u, "wrong-horse")).collect();
+    // Each name has only a share of the queue.
+    let users = (0..200).flat_map(|n| ["app".to_owned(), format!("wrong-horse{n}")]);
+    let log_in = |caller: Caller, user: String| async move {
+        caller.authenticate(&user, "wrong-horse").await
+    };
+    let logins: JoinSet<_> = users.map(|user| log_in(app.clone(), user)).collect();
     app.put("app/1").await.unwrap();
     let refusals = logins.join_all().await.into_iter().map(|login| login.err().unwrap());
     let refusals: BTreeSet<_> = refusals.map(|status| status.message().to_owned()).collect();

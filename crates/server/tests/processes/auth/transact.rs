@@ -122,9 +122,9 @@ async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
         Command { id: Some(id), op: Op::Put(PutOp { key: key.clone(), ..PutOp::default() }) }
     };
     // The later clients push the user's whole share of the bucket out of memory.
-    let clients = stream::iter((1..=216).map(in_bucket).chain(1..=4600));
     let write = async |client| drop(app.carry_out(&key, put_of(client)).await.unwrap());
-    clients.for_each_concurrent(200, write).await;
+    stream::iter((1..=216).map(in_bucket)).for_each_concurrent(200, &write).await;
+    stream::iter(1..=4600).for_each_concurrent(200, &write).await;
 
     for node in [1, 2] {
         let caller = Caller::log_in(&cluster.client_address(node), "app").await;
