@@ -32,6 +32,8 @@ static SET_ARENA_SIZE: extern "C" fn() = {
     /// `mi_option_arena_max_object_size`: an object of more KiB gets a mapping of its own.
     const ARENA_OBJECT_MAX: c_int = 45;
     const DEFAULT_OBJECT_KIB: c_long = 2 << 20;
+    /// Below the largest value.
+    const OBJECT_KIB: c_long = 7 << 10;
 
     extern "C" fn set() {
         // SAFETY: as in `set_purge_delay`. Neither function needs Rust's runtime.
@@ -40,7 +42,7 @@ static SET_ARENA_SIZE: extern "C" fn() = {
                 libmimalloc_sys::mi_option_set(ARENA_RESERVE, SMALL_KIB);
             }
             if libmimalloc_sys::mi_option_get(ARENA_OBJECT_MAX) == DEFAULT_OBJECT_KIB {
-                libmimalloc_sys::mi_option_set(ARENA_OBJECT_MAX, SMALL_KIB / 4);
+                libmimalloc_sys::mi_option_set(ARENA_OBJECT_MAX, OBJECT_KIB);
             }
         }
     }

@@ -35,6 +35,8 @@ const REPLIES_BYTES_MAX: usize = 256 << 20;
 /// A caller that holds less may exceed its keyspace's share, up to a total of `EXEMPT_BYTES_MAX`.
 const LITTLE_BYTES: usize = 1 << 20;
 const EXEMPT_BYTES_MAX: usize = 376 << 20;
+/// A larger response is not exempt: a few readers of it would take what is left for other keyspaces.
+const EXEMPT_RESPONSE_BYTES_MAX: usize = 5 << 20;
 /// The advice beyond a share. Each retry reads the data again, and uses up the budget for retries.
 const SHARE_RETRY: Retry = Retry::After(Duration::from_millis(500));
 /// Shares are computed as if at least this much were free, so that a caller that reads its responses
@@ -270,7 +272,11 @@ impl Recipient<'_> {
         if is_large && held >= BYTES_MAX {
             return Some(Shortage { held, limit: BYTES_MAX, holder: None });
         }
-        let is_exempt = || held + bytes <= EXEMPT_BYTES_MAX && self.holds_little();
+        let is_exempt = || {
+            bytes <= EXEMPT_RESPONSE_BYTES_MAX
+                && held + bytes <= EXEMPT_BYTES_MAX
+                && self.holds_little()
+        };
         let shard = self.shard.filter(|_| is_large && !is_exempt());
         let holder = Self { shard, ..self }.beyond_share(free_bytes(held))?;
         Some(Shortage { held, limit, holder: Some(holder) })

@@ -165,6 +165,7 @@ async fn unread_json_counts_against_its_keyspace() {
         let request = post("/atoll.v1.Kv/Get").header("grpc-timeout", format!("{seconds}S"));
         connection.send(request, &get.encode_to_vec()).await.await.unwrap()
     };
+    assert!(!has_succeeded(&get("default", "bitmap", 1).await));
     let medium = get("default", "medium", 60).await;
     assert!(has_succeeded(&medium));
 
