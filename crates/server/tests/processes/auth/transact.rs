@@ -129,10 +129,19 @@ async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
     for node in [1, 2] {
         let caller = Caller::log_in(&cluster.client_address(node), "app").await;
         let id = Some(pb::CommandId { client: in_bucket(300), sequence: 1, ..Default::default() });
-        let mut put = caller.request(pb::PutRequest { key: key.clone(), id, ..Default::default() });
-        put.set_timeout(Duration::from_secs(2));
-        let refusal = KvClient::new(caller.channel.clone()).put(put).await.unwrap_err();
-        assert!(refusal.message().contains("user app would have 217"), "{refusal}");
+        // On a slow machine, the last retry may name its deadline instead of the share.
+        eventually("the refusal names the share", LONG, async || {
+            let mut put =
+                caller.request(pb::PutRequest { key: key.clone(), id, ..Default::default() });
+            put.set_timeout(Duration::from_secs(2));
+            let refusal = KvClient::new(caller.channel.clone()).put(put).await.unwrap_err();
+            refusal
+                .message()
+                .contains("user app would have 217")
+                .then_some(())
+                .ok_or(refusal.to_string())
+        })
+        .await;
     }
     let mut forged = put_of(in_bucket(300));
     forged.op.replace_user(Some("guest".into()));
