@@ -243,7 +243,7 @@ impl Compactor<'_> {
                     Ok(false) => {}
                     // With more runs, the flushes of all trees would wait for this one.
                     Err(damage @ EngineError::Damaged { .. })
-                        if handle.l0_run_count() < RUNS_MAX =>
+                        if handle.lsm().l0_run_count() < RUNS_MAX =>
                     {
                         progress.is_stalled = progress.is_damaged;
                         progress.is_damaged = true;
@@ -294,9 +294,9 @@ impl Compactor<'_> {
         // Even a step that writes no table writes a manifest.
         let has_space = || self.tables.space.has(0);
         if progress.is_damaged {
-            let version = Some(tree.current_version().id());
+            let version = Some(tree.lsm().current_version().id());
             let is_new = std::mem::replace(&mut progress.settled, version) != version;
-            if is_new && tree.l0_run_count() >= RUNS_LAGGING && has_space() {
+            if is_new && tree.lsm().l0_run_count() >= RUNS_LAGGING && has_space() {
                 self.merge_level_zero(tree).map_err(failed)?;
             }
             return Ok(false);
@@ -312,8 +312,8 @@ impl Compactor<'_> {
 
     /// Merging level 0 within itself needs less space, and keeps flushes going.
     fn merge_level_zero(&self, tree: &StoredTree) -> Result<()> {
-        let (no_flush, first_new) = (self.exclude_flushes(), tree.next_table_id());
-        match tree.compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
+        let (no_flush, first_new) = (self.exclude_flushes(), tree.lsm().next_table_id());
+        match tree.writer().compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
             Err(error) if is_abandoned(&error) => {
                 self.tables.compactions.request_space();
                 delete_partial_tables(tree, first_new, &no_flush)
@@ -334,7 +334,7 @@ impl Compactor<'_> {
         defragmentations: u64,
     ) -> Result<bool> {
         let mut has_more = self.reclaim(tree, progress)?;
-        let version = tree.current_version().id();
+        let version = tree.lsm().current_version().id();
         let may_retry = |(bytes, at)| self.tables.space.bytes() >= bytes || Instant::now() >= at;
         if progress.retry_from.is_none_or(may_retry) {
             let is_retry = progress.retry_from.take().is_some();
@@ -342,17 +342,18 @@ impl Compactor<'_> {
             if is_retry || progress.settled != Some(version) {
                 self.follow_policy(tree, progress)?;
             }
-        } else if tree.l0_run_count() >= RUNS_LAGGING && progress.settled != Some(version) {
+        } else if tree.lsm().l0_run_count() >= RUNS_LAGGING && progress.settled != Some(version) {
             self.merge_level_zero(tree)?;
         }
         progress.settled = Some(version);
-        Ok(has_more || tree.current_version().id() != version)
+        Ok(has_more || tree.lsm().current_version().id() != version)
     }
 
     /// Runs the first step of the policy that changes the tree.
     fn follow_policy(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<()> {
-        let version = tree.current_version().id();
-        for step in Levels::of(tree).steps() {
+        let version = tree.lsm().current_version().id();
+        let levels = Levels::of(&tree.lsm());
+        for step in levels.steps() {
             let strategy: Arc<dyn CompactionStrategy> = match step {
                 Step::Merge(from, to) => Arc::new(PullDown(from as u8, to as u8)),
                 Step::Move(from, to) => Arc::new(MoveDown(from as u8, to as u8)),
@@ -361,8 +362,8 @@ impl Compactor<'_> {
                 }
             };
             let has_fitted =
-                self.compact(tree, progress, |oldest| tree.compact(strategy, oldest))?;
-            if !has_fitted || tree.current_version().id() != version {
+                self.compact(tree, progress, |oldest| tree.writer().compact(strategy, oldest))?;
+            if !has_fitted || tree.lsm().current_version().id() != version {
                 break;
             }
         }
@@ -376,7 +377,7 @@ impl Compactor<'_> {
         progress: &mut TreeProgress,
         run: impl FnOnce(SeqNo) -> Result<()>,
     ) -> Result<bool> {
-        let (free, first_new) = (self.tables.space.bytes(), tree.next_table_id());
+        let (free, first_new) = (self.tables.space.bytes(), tree.lsm().next_table_id());
         match run(self.tables.oldest_in_use()) {
             Err(error) if is_abandoned(&error) => {
                 self.tables.compactions.request_space();
@@ -402,18 +403,21 @@ impl Compactor<'_> {
             return self.rewrite_next(tree, progress);
         }
         let before = progress.defragmented.replace(defragmentations);
-        let fragments = before.map_or_else(|| Levels::of(tree).fragmented_ranges(), |_| Vec::new());
+        let fragments =
+            before.map_or_else(|| Levels::of(&tree.lsm()).fragmented_ranges(), |_| Vec::new());
         let deleted = tree.deleted_bytes.load(Relaxed);
-        let has_garbage = deleted > 0 && tree.tombstone_count() > 0;
+        let has_garbage = deleted > 0 && tree.lsm().tombstone_count() > 0;
         if !has_garbage {
             tree.deleted_bytes.fetch_sub(deleted, Relaxed);
         }
-        let is_much = has_garbage && deleted >= GARBAGE_BYTES_MIN.max(tree.disk_space() / 4);
+        let is_much = has_garbage && deleted >= GARBAGE_BYTES_MIN.max(tree.lsm().disk_space() / 4);
         let due_at = progress.remove_garbage_at.unwrap_or_else(|| Instant::now() + GARBAGE_DELAY);
         progress.remove_garbage_at = is_much.then_some(due_at);
-        let is_requested = before.unwrap_or(0) < defragmentations && tree.tombstone_count() > 0;
+        let is_requested =
+            before.unwrap_or(0) < defragmentations && tree.lsm().tombstone_count() > 0;
         // A compaction would keep the values that a view can read.
-        let is_in_use = tree.get_highest_persisted_seqno() >= Some(self.tables.oldest_in_use());
+        let is_in_use =
+            tree.lsm().get_highest_persisted_seqno() >= Some(self.tables.oldest_in_use());
         let is_due = is_much && !is_in_use && due_at <= Instant::now();
         if !is_due && !is_requested && fragments.is_empty() {
             return Ok(false);
@@ -421,13 +425,17 @@ impl Compactor<'_> {
         (progress.remove_garbage_at, progress.has_skipped) = (None, false);
         let removed = if is_in_use { 0 } else { deleted };
         let whole_max = if is_requested { REQUESTED_WHOLE_BYTES_MAX } else { WHOLE_BYTES_MAX };
-        if tree.disk_space() > whole_max || !self.tables.space.can_spare(tree.disk_space()) {
-            let garbage = ranges_with_garbage(tree).into_iter();
+        if tree.lsm().disk_space() > whole_max
+            || !self.tables.space.can_spare(tree.lsm().disk_space())
+        {
+            let garbage = ranges_with_garbage(&tree.lsm()).into_iter();
             let garbage = garbage.map(|range| (range, LIVE_PERCENT_OF_GARBAGE));
             let fragments = fragments.into_iter().map(|range| (range, LIVE_PERCENT_OF_FRAGMENTS));
             (progress.rewrites, progress.rewritten_bytes) =
                 (garbage.chain(fragments).collect(), removed);
-        } else if self.compact(tree, progress, |oldest| tree.major_compact(TABLE_BYTES, oldest))? {
+        } else if self
+            .compact(tree, progress, |oldest| tree.writer().major_compact(TABLE_BYTES, oldest))?
+        {
             tree.deleted_bytes.fetch_sub(removed, Relaxed);
         }
         Ok(!progress.rewrites.is_empty())
@@ -436,7 +444,7 @@ impl Compactor<'_> {
     /// Runs one of the planned rewrites. Returns whether it did.
     fn rewrite_next(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<bool> {
         // Each rewrite adds to level 0, so the policy must keep up.
-        let next = progress.rewrites.pop_if(|_| tree.l0_run_count() < RUNS_LAGGING);
+        let next = progress.rewrites.pop_if(|_| tree.lsm().l0_run_count() < RUNS_LAGGING);
         let Some((range, live_percent)) = next else { return Ok(false) };
         let has_run = self.rewrite(tree, range, live_percent, FreeSpace::can_spare)?;
         progress.has_skipped |= has_run == Some(false);
@@ -457,10 +465,12 @@ impl Compactor<'_> {
         live_percent: u64,
         has_space: fn(&FreeSpace, u64) -> bool,
     ) -> Result<Option<bool>> {
-        let Some(rewrite) = Rewrite::plan(tree, range, live_percent)? else { return Ok(None) };
+        let Some(rewrite) = Rewrite::plan(&tree.lsm(), range, live_percent)? else {
+            return Ok(None);
+        };
         let _no_flush = self.exclude_flushes();
         let fits = self.tables.has_room(tree) && has_space(&self.tables.space, rewrite.bytes);
-        let has_run = (fits || rewrite.bytes == 0) && rewrite.run(tree)?;
+        let has_run = (fits || rewrite.bytes == 0) && rewrite.run(&tree.writer())?;
         self.tables.delete_unused_files(tree)?;
         Ok(Some(has_run))
     }
@@ -476,7 +486,7 @@ impl Compactor<'_> {
                 return Ok(false);
             }
         };
-        let Some((table, range)) = progress.examined.next(handle) else {
+        let Some((table, range)) = progress.examined.next(&handle.lsm()) else {
             progress.examined.forget(progress.postponed.drain(..));
             return Ok(false);
         };
@@ -501,10 +511,10 @@ fn delete_partial_tables(
     first: TableId,
     _no_flush: &MutexGuard<'_, ()>,
 ) -> Result<()> {
-    let version = handle.current_version();
+    let version = handle.lsm().current_version();
     let used: BTreeSet<TableId> = version.iter_tables().map(|table| table.id()).collect();
     let folder = handle.path().join(lsm_tree::file::TABLES_FOLDER);
-    for id in (first..handle.next_table_id()).filter(|id| !used.contains(id)) {
+    for id in (first..handle.lsm().next_table_id()).filter(|id| !used.contains(id)) {
         super::redo::remove_if_there(&folder.join(id.to_string()))?;
     }
     Ok(())
@@ -543,13 +553,13 @@ mod tests {
         flush(&|batch| _ = batch.delete(Tree::Meta, "b"));
         tables.compactions.request_space();
         compactor.reclaim(&handle, &mut progress).unwrap();
-        assert_eq!((handle.table_count(), files()), (1, 7));
+        assert_eq!((handle.lsm().table_count(), files()), (1, 7));
         assert!(view.get(Tree::Meta, b"b").unwrap().is_some());
         drop(view);
         tables.delete_unused_files(&handle).unwrap();
         assert_eq!(files(), 1);
         assert_eq!(
-            ["a", "b"].map(|key| handle.get(key, SeqNo::MAX).unwrap()),
+            ["a", "b"].map(|key| handle.lsm().get(key, SeqNo::MAX).unwrap()),
             [Some("1".into()), None]
         );
     }

@@ -39,7 +39,7 @@ pub(super) fn estimate_garbage(tree: &StoredTree, stored: &Run) -> Result<u64, E
             || stored.iter().filter(|it| it.1.as_deref().map(Reference::is_reference) == kind);
         let gap = changes().count().div_ceil(SAMPLES_MAX).max(1);
         // Successive flushes of the same keys take different samples.
-        let first = tree.next_table_id() as usize % gap;
+        let first = tree.lsm().next_table_id() as usize % gap;
         for (key, _) in changes().skip(first).step_by(gap) {
             let replaced = tree.newest_reference(key)?;
             garbage += replaced.map_or(0, |it| u64::from(it.stored_len) * gap as u64);

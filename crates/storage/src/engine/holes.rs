@@ -45,7 +45,7 @@ pub(super) fn free_range(
             punch_hole(&file.path, extent).map_err(|e| io_error(DURING, e))?;
         }
     }
-    let version = handle.current_version();
+    let version = handle.lsm().current_version();
     let tables = version.iter_tables();
     let mut result = Ok(());
     for table in tables.filter(|it| it.metadata.key_range.overlaps_with_bounds(&range)) {

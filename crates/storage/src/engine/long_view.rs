@@ -71,7 +71,7 @@ impl Drop for LongView {
 
 impl PinnedTables {
     fn new((tree, seqno): (&Arc<StoredTree>, SeqNo)) -> Self {
-        let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+        let version = tree.lsm().get_version_history_lock().get_version_for_snapshot(seqno);
         let values = tree.values.files();
         let scan: ScanVersion = Box::new(move |(from, to), direction| {
             let range = (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec));

@@ -78,6 +78,7 @@ impl LsmEngine {
                 kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
             };
             let mut unused: Vec<_> = handle
+                .lsm()
                 .current_version()
                 .iter_tables()
                 .map(|it| it.metadata.key_range.clone())
@@ -85,7 +86,9 @@ impl LsmEngine {
             unused.retain(|keys| !is_kept(keys));
             unused
                 .iter()
-                .try_for_each(|keys| handle.drop_range(keys.min().clone()..=keys.max().clone()))
+                .try_for_each(|keys| {
+                    handle.lsm().drop_range(keys.min().clone()..=keys.max().clone())
+                })
                 .and_then(|()| tables.delete_unused_files(handle))
                 .map_err(|e| error("drop", e))?;
             // This scans the kept keys. If some are damaged, any value file may have their values.

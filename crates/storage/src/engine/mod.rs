@@ -38,6 +38,7 @@ mod free_space;
 mod gaps;
 mod head;
 mod holes;
+mod layout;
 mod long_view;
 pub mod lsm;
 mod lsm_errors;
@@ -55,6 +56,7 @@ mod redo;
 mod reference;
 mod rescue_view;
 mod row_cache;
+mod shared_tree;
 #[cfg(test)]
 mod size_tests;
 mod sorted;

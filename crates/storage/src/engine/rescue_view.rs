@@ -69,7 +69,7 @@ impl RescueView {
             lists.push(Box::new(changes.map(|(key, _)| key)));
         }
         if let Some(handle) = self.trees.get(&tree) {
-            for table in handle.current_version().iter_tables() {
+            for table in handle.lsm().current_version().iter_tables() {
                 if table.metadata.key_range.overlaps_with_bounds(&range) {
                     lists.push(self.keys_of(table.clone(), range));
                 }

@@ -48,8 +48,8 @@ fn flush_writes_few_small_trees_and_all_in_turn() {
         batch.put(Tree::Meta, "k", "v").put(tree(99), "large", vec![0; 20_000]);
         postponed = tables.flush(postponed.as_ref(), &memtable(batch), 10_000).unwrap();
         assert_eq!(tables.trees().len(), 2 + round * TREES_PER_FLUSH);
-        assert_eq!(tables.trees()[&tree(0)].table_count(), 1);
-        assert_eq!(tables.trees()[&tree(99)].table_count(), round);
+        assert_eq!(tables.trees()[&tree(0)].lsm().table_count(), 1);
+        assert_eq!(tables.trees()[&tree(99)].lsm().table_count(), round);
     }
 }
 
@@ -154,7 +154,8 @@ fn reads_do_not_wait_for_the_sync_of_a_manifest() {
     tables.flush(None, &memtable(put_to_each(1)), 0).unwrap();
     let handle = tables.trees()[&tree(0)].clone();
     std::thread::scope(|scope| {
-        let _sync = handle.get_version_history_lock();
+        let lsm = handle.lsm();
+        let _sync = lsm.get_version_history_lock();
         let (done, is_done) = std::sync::mpsc::channel();
         let (tables, handle) = (&tables, &handle);
         scope.spawn(move || {
@@ -236,5 +237,38 @@ fn scans_cross_the_partitions_of_an_index_in_both_directions() {
             expected.reverse();
         }
         assert_eq!(engine.get(Tree::Meta, &ends[0]).unwrap().is_some(), stored.contains(&ends[0]));
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn long_keys_take_little_memory_and_a_lookup_reads_few_of_them() {
+    let key = |number: u32| [&[7; 16_000][..], &number.to_be_bytes()].concat();
+    for tree in [Tree::Meta, tree(1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        let check = |engine: &LsmEngine| {
+            let before = bytes_read();
+            assert_eq!(engine.get(tree, &key(2000)).unwrap().unwrap(), "v");
+            let read = bytes_read() - before;
+            assert!(read < 1 << 20, "{read} bytes were read in {tree:?}");
+            let memory = engine.memory_bytes();
+            assert!(memory < 17 << 20, "{memory} bytes of memory for {tree:?}");
+        };
+        let mut batch = WriteBatch::new();
+        for number in 0..3000 {
+            batch.put(tree, key(number), "v");
+        }
+        engine.write(batch).and_then(|()| engine.persist()).unwrap();
+        check(&engine);
+
+        // After a restart, a compaction learns of the long keys from the tables alone.
+        drop(engine);
+        let engine = open(dir.path());
+        let mut batch = WriteBatch::new();
+        batch.delete(tree, key(5));
+        engine.write(batch).and_then(|()| engine.defragment()).unwrap();
+        check(&engine);
+        assert_eq!(engine.view().scan(tree, ALL, Direction::Backward).flatten().count(), 2999);
     }
 }

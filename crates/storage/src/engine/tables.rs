@@ -13,10 +13,8 @@ use std::time::{Duration, Instant};
 
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
-use lsm_tree::config::{CompressionPolicy, FilterPolicy, PinningPolicy};
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, SeqNo, SequenceNumberCounter,
-};
+use lsm_tree::config::{FilterPolicy, PinningPolicy};
+use lsm_tree::{AbstractTree, Cache, DescriptorTable, SeqNo, SequenceNumberCounter};
 use rustix::process::{Resource, getrlimit};
 
 use super::backlog;
@@ -29,15 +27,15 @@ use super::lsm_errors::{error, failed, io_error};
 use super::memtable::{Memtable, Run};
 use super::options::{Compression, LsmOptions};
 use super::persisted::PersistedMark;
-use super::policy::LEVELS;
 use super::postponed::{Rotation, Runs, runs_of};
 use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
 use super::reference::Reference;
 use super::row_cache::{FlushStamp, RowCache};
+use super::shared_tree::SharedTree;
 use super::tables_view::TablesView;
 use super::tree::Tree;
-use super::tree_list::{Configure, StoredTree, TreeList, Trees};
+use super::tree_list::{OpenTree, StoredTree, TreeList, Trees};
 use super::value_files::{ValueStore, is_separable};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
@@ -132,10 +130,9 @@ impl Tables {
         let visible_seqno = SequenceNumberCounter::default();
         // Tables and value files each get half of the open files.
         let files_max = cached_files_max(getrlimit(Resource::Nofile).current) / 2;
-        let configure =
-            configure(options.compression, space.clone(), Arc::clone(&blocks), files_max);
+        let open = tree_opener(options.compression, space.clone(), Arc::clone(&blocks), files_max);
         let values = Arc::new(ValueStore::new(options, files_max));
-        let (list, trees) = TreeList::open(&root, visible_seqno.clone(), configure, values)
+        let (list, trees) = TreeList::open(&root, visible_seqno.clone(), open, values)
             .map_err(|e| error("open", e))?;
         if meta_version(&trees) < persisted.meta_version() {
             return lost("the tables are in an earlier state");
@@ -308,7 +305,7 @@ impl Tables {
             let handle = self.tree_for_write(tree)?;
             let stored = separated.cloned().unwrap_or(run);
             // A table that can't be read is no reason to fail the flush.
-            let deleted = estimate_deleted_bytes(&handle, &stored).unwrap_or(0);
+            let deleted = estimate_deleted_bytes(&handle.lsm(), &stored).unwrap_or(0);
             let garbage = estimate_garbage(&handle, &stored).unwrap_or(0);
             for (key, value) in &stored {
                 value.iter().for_each(|value| self.values().note_placeholder(tree, key, value));
@@ -335,7 +332,7 @@ impl Tables {
         let is_stalled = |tree: &Tree| tree.keyspace().is_some_and(|it| stalled.contains(&it));
         let trees = self.trees();
         let others = trees.iter().filter(|(tree, _)| !is_stalled(tree));
-        let runs = others.map(|(_, it)| it.l0_run_count()).max();
+        let runs = others.map(|(_, it)| it.lsm().l0_run_count()).max();
         let runs = runs.filter(|_| !self.compactions.is_space_requested());
         self.backlog.store(runs.map_or(0, backlog::of_runs), Relaxed);
     }
@@ -346,14 +343,14 @@ impl Tables {
     }
 
     /// Whether level 0 of a tree can take another run.
-    pub(super) fn has_room(&self, handle: &AnyTree) -> bool {
-        handle.l0_run_count() < RUNS_LIMIT
+    pub(super) fn has_room(&self, handle: &StoredTree) -> bool {
+        handle.lsm().l0_run_count() < RUNS_LIMIT
     }
 
     /// Lets compaction catch up for a while if a tree has many runs, unless it lacks the space.
     pub(super) fn wait_for_compaction(&self) {
         let until = Instant::now() + RUNS_WAIT_MAX;
-        while self.trees().values().any(|it| it.l0_run_count() >= RUNS_MAX)
+        while self.trees().values().any(|it| it.lsm().l0_run_count() >= RUNS_MAX)
             && !self.compactions.is_space_requested()
             && Instant::now() < until
         {
@@ -398,7 +395,7 @@ impl Tables {
         let oldest = self.oldest_in_use();
         handle.release_previous(oldest);
         handle.values.delete_unused(oldest);
-        handle.get_version_history_lock().maintenance(handle.path(), oldest)
+        handle.lsm().get_version_history_lock().maintenance(handle.path(), oldest)
     }
 
     fn flushes(&self) -> MutexGuard<'_, Flushes> {
@@ -544,7 +541,7 @@ fn trees_of<'a>(runs: impl IntoIterator<Item = &'a (Tree, Run)>) -> BTreeSet<Tre
 
 /// The number of the newest manifest of the tree `Meta`. It never goes down.
 fn meta_version(trees: &Trees) -> u64 {
-    trees.get(&Tree::Meta).map_or(0, |tree| tree.current_version().id())
+    trees.get(&Tree::Meta).map_or(0, |tree| tree.lsm().current_version().id())
 }
 
 /// How many tables and value files an engine keeps open in a process with this limit of open files.
@@ -553,35 +550,25 @@ pub fn cached_files_max(limit: Option<u64>) -> u64 {
     limit.map_or(u64::MAX, |limit| limit / 8).clamp(20, 900)
 }
 
-fn configure(
+fn tree_opener(
     compression: Compression,
     space: FreeSpace,
     blocks: Arc<Cache>,
     files_max: u64,
-) -> Configure {
+) -> OpenTree {
     let files = Arc::new(DescriptorTable::new(files_max as usize));
-    // The leveled strategy counts levels from its base, as 1. Merges of whole levels count as 6.
-    let compression: [_; LEVELS] = std::array::from_fn(|level| match compression {
-        Compression::Lz4 if level >= 2 => CompressionType::Lz4,
-        Compression::Lz4Everywhere => CompressionType::Lz4,
-        _ => CompressionType::None,
-    });
     Box::new(move |config, tree| {
-        // The cache rejects a large block, so each lookup would read a whole index or filter again.
-        // All keyspaces share `Meta`: the long names of one must not slow the others down.
-        let is_partitioned = |level| tree == Tree::Meta || (3..=5).contains(&level);
-        let index_partitions: [_; LEVELS] = std::array::from_fn(is_partitioned);
+        // The cache rejects a large block, so each lookup would read a whole filter again.
         let config = config
             .use_cache(Arc::clone(&blocks))
             .use_descriptor_table(Some(Arc::clone(&files)))
             .with_compaction_filter_factory(Some(Arc::new(space.clone())))
-            .data_block_compression_policy(CompressionPolicy::new(compression))
-            .index_block_partitioning_policy(PinningPolicy::new(index_partitions))
             .filter_block_partitioning_policy(PinningPolicy::all(true));
-        match tree {
+        let config = match tree {
             Tree::Current(_) | Tree::Messages(_) => config,
             // Filters serve lookups of single keys that may not be there, which are rare in these.
             Tree::History(_) | Tree::Meta => config.filter_policy(FilterPolicy::disabled()),
-        }
+        };
+        SharedTree::open(config, tree, compression)
     })
 }

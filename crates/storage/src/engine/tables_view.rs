@@ -17,8 +17,8 @@ use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::tree_list::{StoredTree, Trees};
 use super::value_files::FileSet;
 
-/// A table's block ends with the first pair that brings it to this size.
-const BLOCK_BYTES: usize = 4 << 10;
+/// A quarter of the largest blocks (`engine::layout`).
+const SHARED_BYTES_MIN: usize = 256 << 10;
 
 /// A consistent view of the tables.
 pub(super) struct TablesView {
@@ -157,7 +157,7 @@ pub(super) fn until_error<'a>(
 }
 
 /// A value that keeps little else in memory (ENGINE-6). A small one may share its block with a large
-/// one, but a large one is most of its block.
+/// one, but a large one is much of its block.
 fn unshared(value: UserValue) -> Bytes {
-    if value.len() < BLOCK_BYTES { Bytes::copy_from_slice(&value) } else { value.into() }
+    if value.len() < SHARED_BYTES_MIN { Bytes::copy_from_slice(&value) } else { value.into() }
 }

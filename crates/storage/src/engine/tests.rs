@@ -472,7 +472,7 @@ fn failed_flush_resumes() {
         memtable
     };
     tables.flush(None, &memtable(&TREES[..2], "1"), 0).unwrap();
-    let runs = |tree: Tree| tables.trees()[&tree].table_count();
+    let runs = |tree: Tree| tables.trees()[&tree].lsm().table_count();
     assert_eq!((runs(TREES[0]), runs(TREES[1])), (1, 1));
     // Dangling symlinks block the folders of the next trees.
     let folders = dir.path().join("fjall/keyspaces");

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -21,9 +20,11 @@ use lsm_tree::{
 };
 
 use super::error::EngineError;
+use super::layout::LongPairs;
 use super::lsm_errors::error;
 use super::memtable::Run;
 use super::reference::Reference;
+use super::shared_tree::SharedTree;
 use super::table_set::{StoredEntries, TableSet};
 use super::tree::{KeyRange, Tree};
 use super::value_files::{ValueFiles, ValueStore};
@@ -66,12 +67,12 @@ const RELEASED_SETTINGS: [(&str, &[u8]); 20] = [
 
 pub(super) type Trees = BTreeMap<Tree, Arc<StoredTree>>;
 
-/// Completes the settings of a tree.
-pub(super) type Configure = Box<dyn Fn(Config, Tree) -> Config + Send + Sync>;
+/// Completes the settings of a tree, and opens it.
+pub(super) type OpenTree = Box<dyn Fn(Config, Tree) -> Result<SharedTree> + Send + Sync>;
 
 /// An open tree. Once it is dropped from the list, its last handle deletes its files.
 pub(super) struct StoredTree {
-    tree: AnyTree,
+    tree: SharedTree,
     /// What readers use. It has every flush that has ended, but may lack the last compaction.
     published: RwLock<Arc<TableSet>>,
     /// The set before it, while a view may be older than `published`.
@@ -96,9 +97,20 @@ impl StoredTree {
         &self.folder.path
     }
 
+    /// The library's tree, for one use. The layout can't change while the handle exists.
+    pub(super) fn lsm(&self) -> AnyTree {
+        self.tree.handle()
+    }
+
+    /// The library's tree, with the layout for a compaction.
+    pub(super) fn writer(&self) -> AnyTree {
+        self.tree.writer(LongPairs::default())
+    }
+
     /// Durably adds a run to level 0.
     pub(super) fn ingest(&self, run: Run) -> Result<()> {
-        let mut table = self.ingestion()?;
+        let writer = self.tree.writer(LongPairs::of(&run));
+        let mut table = writer.ingestion()?;
         for (key, value) in run {
             match value {
                 Some(value) => table.write(key, value)?,
@@ -113,10 +125,10 @@ impl StoredTree {
     /// Lets readers use the newest tables, so that those which were replaced can be deleted.
     pub(super) fn publish(&self) {
         let _publishing = self.publishing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.current_version().id() == self.published().id {
+        if self.lsm().current_version().id() == self.published().id {
             return;
         }
-        let newest = Arc::new(TableSet::newest(&self.tree, &self.visible_seqno));
+        let newest = Arc::new(TableSet::newest(&self.lsm(), &self.visible_seqno));
         let mut published = self.published.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *published, newest);
         let before = self.previous().replace(before);
@@ -145,7 +157,11 @@ impl StoredTree {
     /// of the tree may have to wait for a sync.
     pub(super) fn get_at(&self, key: &[u8], seqno: SeqNo) -> Result<Option<UserValue>> {
         let tables = self.published();
-        if seqno >= tables.first_seqno { tables.get(key, seqno) } else { self.get(key, seqno) }
+        if seqno >= tables.first_seqno {
+            tables.get(key, seqno)
+        } else {
+            self.lsm().get(key, seqno)
+        }
     }
 
     /// The same for the entries of a range. A view that is older than the last two changes gets no
@@ -159,7 +175,7 @@ impl StoredTree {
         if let Some(tables) = previous.filter(|it| seqno >= it.first_seqno) {
             return tables.range(range, seqno);
         }
-        let pairs = self.range::<&[u8], _>(range, seqno, None).map(Guard::into_inner);
+        let pairs = self.lsm().range::<&[u8], _>(range, seqno, None).map(Guard::into_inner);
         Box::new(pairs.map(|pair| pair.map(|(key, value)| (key, Some(value)))))
     }
 
@@ -168,7 +184,7 @@ impl StoredTree {
         &self,
         key: &[u8],
     ) -> std::result::Result<Option<Reference>, EngineError> {
-        let stored = self.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
+        let stored = self.lsm().get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
         stored.map_or(Ok(None), |stored| Reference::of(&stored.into()))
     }
 
@@ -178,19 +194,11 @@ impl StoredTree {
     }
 }
 
-impl Deref for StoredTree {
-    type Target = AnyTree;
-
-    fn deref(&self) -> &AnyTree {
-        &self.tree
-    }
-}
-
 impl Drop for StoredTree {
     fn drop(&mut self) {
         if self.folder.is_dropped.load(Relaxed) {
             // Otherwise the cache of open files would keep their space in use.
-            let version = self.tree.current_version();
+            let version = self.lsm().current_version();
             version.iter_tables().for_each(|table| table.is_deleted.store(true, Relaxed));
         }
     }
@@ -213,7 +221,7 @@ pub(super) struct TreeList {
     /// All trees share their sequence numbers, so that one number is a view of all.
     next_seqno: SequenceNumberCounter,
     visible_seqno: SequenceNumberCounter,
-    configure: Configure,
+    open: OpenTree,
     pub(super) values: Arc<ValueStore>,
 }
 
@@ -227,7 +235,7 @@ impl TreeList {
     pub(super) fn open(
         root: &Path,
         visible_seqno: SequenceNumberCounter,
-        configure: Configure,
+        open: OpenTree,
         values: Arc<ValueStore>,
     ) -> Result<(Self, Trees)> {
         fs::create_dir_all(root)?;
@@ -235,7 +243,7 @@ impl TreeList {
         let list =
             Config::new(folder_of(root, LIST_NUMBER), next_seqno.clone(), visible_seqno.clone());
         let (root, list, next_number) = (root.to_owned(), list.open()?, AtomicU64::new(1));
-        let this = Self { root, list, next_number, next_seqno, visible_seqno, configure, values };
+        let this = Self { root, list, next_number, next_seqno, visible_seqno, open, values };
         this.skip_seqnos_of(&this.list);
 
         let journals = this.journals()?;
@@ -272,11 +280,11 @@ impl TreeList {
         journals: Vec<(PathBuf, u64)>,
     ) -> Result<()> {
         let count_tree =
-            count_tree.map_or_else(|| self.create_named(COUNT_TREE, Tree::Meta), Ok)?;
+            count_tree.map_or_else(|| self.create_named(COUNT_TREE, Tree::Meta), Ok)?.lsm();
         let mut table = count_tree.ingestion()?;
         table.write(COUNT_KEY, u64::MAX.to_le_bytes())?;
         table.finish()?;
-        for tree in [&*count_tree, &self.list] {
+        for tree in [&count_tree, &self.list] {
             merge_into_one_table(tree)?;
         }
         File::create(self.root.join("lock"))?;
@@ -332,7 +340,8 @@ impl TreeList {
         let path = folder_of(&self.root, number);
         let config = Config::new(&path, self.next_seqno.clone(), self.visible_seqno.clone());
         let values = ValueFiles::open(tree, &path, Arc::clone(&self.values))?;
-        let tree = (self.configure)(config, tree).open()?;
+        let shared = (self.open)(config, tree)?;
+        let tree = shared.handle();
         self.skip_seqnos_of(&tree);
         // Without a better estimate, each tombstone hides a value of the average size.
         let (tombstones, items) = (tree.tombstone_count(), tree.approximate_len() as u64);
@@ -343,7 +352,7 @@ impl TreeList {
             previous: Mutex::default(),
             publishing: Mutex::default(),
             visible_seqno: self.visible_seqno.clone(),
-            tree,
+            tree: shared,
             number,
             deleted_bytes: deleted_bytes.into(),
             values,

@@ -150,7 +150,7 @@ impl ValueCollector {
         let goal = collection.goal;
         // Each copy adds to level 0, so the compactions must keep up. On a full disk they can't.
         let must_wait =
-            tree.l0_run_count() >= RUNS_LAGGING && !tables.compactions.is_space_requested();
+            tree.lsm().l0_run_count() >= RUNS_LAGGING && !tables.compactions.is_space_requested();
         let is_complete = match &mut collection.phase {
             Phase::Counting(usage) => {
                 let began = Instant::now();
@@ -203,7 +203,7 @@ impl ValueCollector {
         self.last = Some(LastCollection {
             goal,
             at: now,
-            tree_version: tree.current_version().id(),
+            tree_version: tree.lsm().current_version().id(),
             damaged_files: files.damaged_count(),
             count_duration: Duration::ZERO,
         });
@@ -228,7 +228,8 @@ impl ValueCollector {
         let tolerated = if goal == Goal::Space { 0 } else { tree.disk_bytes() / 8 };
         let garbage_max = GARBAGE_BYTES_MIN.max(tolerated);
         let has_garbage = tree.values.new_garbage_bytes.load(Relaxed) >= garbage_max;
-        let small_files_max = (tree.disk_space() >> 20).clamp(SMALL_FILES_MIN, SMALL_FILES_MAX);
+        let small_files_max =
+            (tree.lsm().disk_space() >> 20).clamp(SMALL_FILES_MIN, SMALL_FILES_MAX);
         let has_small_files = small_files(tree) >= self.small_files_left + small_files_max;
         let has_new_damage = tree.values.files().damaged_count() > last.damaged_files;
         let pause = now.saturating_duration_since(last.at);
@@ -240,7 +241,7 @@ impl ValueCollector {
                 .max(RECOUNT_FACTOR * tables.trees().len() as u32 * last.count_duration),
         };
         let is_recount_due =
-            last.tree_version != tree.current_version().id() && pause >= recount_after;
+            last.tree_version != tree.lsm().current_version().id() && pause >= recount_after;
         has_garbage || has_small_files || has_new_damage || is_retry_due || is_recount_due
     }
 }
@@ -270,7 +271,7 @@ fn end_scan(
     };
     let Some(first) = chosen.pop() else { return Ok(None) };
     let free = if goal == Goal::Space { tables.space.bytes() } else { tables.space.spare_bytes() };
-    let bytes_max = SCAN_BYTES_MIN.max(2 * tree.disk_space()).min(free / 4);
+    let bytes_max = SCAN_BYTES_MIN.max(2 * tree.lsm().disk_space()).min(free / 4);
     let (mut files, mut bytes) = (BTreeSet::from([first.number]), first.live_bytes);
     while let Some(next) = chosen.pop_if(|it| bytes + it.live_bytes <= bytes_max) {
         files.insert(next.number);
@@ -322,7 +323,7 @@ fn visit(
     mut each: impl FnMut(&[u8], Reference) -> Result<bool, EngineError>,
 ) -> Result<bool, EngineError> {
     let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-    let entries = tree.range::<&[u8], _>((from, Bound::Unbounded), SeqNo::MAX, None);
+    let entries = tree.lsm().range::<&[u8], _>((from, Bound::Unbounded), SeqNo::MAX, None);
     for (count, entry) in (1..).zip(entries) {
         let (key, stored) = entry.into_inner().map_err(|e| error(DURING, e))?;
         let reference = Reference::of(&stored.into())?;

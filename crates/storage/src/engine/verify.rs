@@ -108,7 +108,7 @@ pub(super) fn verify_blocks(tree: &StoredTree, range: KeyRange<'_>) -> lsm_tree:
         return Ok(());
     }
     let no_cache = Arc::new(Cache::with_capacity_bytes(0));
-    let version = tree.current_version();
+    let version = tree.lsm().current_version();
     for table in
         version.iter_tables().filter(|it| it.metadata.key_range.overlaps_with_bounds(&range))
     {
@@ -122,7 +122,7 @@ pub(super) fn verify_blocks(tree: &StoredTree, range: KeyRange<'_>) -> lsm_tree:
 }
 
 fn files(tree: &StoredTree) -> Vec<TableFile> {
-    let (version, values) = (tree.current_version(), tree.values.files());
+    let (version, values) = (tree.lsm().current_version(), tree.values.files());
     let tables = version.iter_tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128()));
     tables.chain(values.in_use().map(|(_, it)| (it.path.clone(), it.checksum))).collect()
 }
