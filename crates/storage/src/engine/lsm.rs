@@ -58,6 +58,11 @@ impl LsmEngine {
         let (tables, postponed) = opened.map_err(|cause| with_table_names(dir, cause))?;
         let store = LsmStore::start(tables, postponed, options.memtable_bytes.max(1))
             .map_err(|e| EngineError::Failed { during: "open", source: e.into() })?;
+        // A table that can't be read is no reason to fail the start.
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let (memtables, tables) = store.view();
+            LsmView { memtables, tables }.recover_deleted_ranges();
+        }));
         Ok(Self { store })
     }
 

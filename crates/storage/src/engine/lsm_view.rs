@@ -1,17 +1,18 @@
 //! Reads of the memtables over the tables at one moment.
 
 use std::cell::Cell;
-use std::ops::{Bound, Range};
+use std::ops::{Bound, Range, RangeInclusive};
 use std::sync::Arc;
 
 use atoll_base::Direction;
 use bytes::Bytes;
+use lsm_tree::{AbstractTree as _, Table};
 
 use super::ReadView;
 use super::deleted_ranges::{self, Source};
 use super::error::{EngineError, Entries, Scan};
 use super::head::{Head, HeadScan};
-use super::memtable::{BatchNumber, Memtable, NEWEST};
+use super::memtable::{BatchNumber, LONG_DELETION_MIN, Memtable, NEWEST};
 use super::merged::merge_entries;
 use super::reference::Reference;
 use super::tables_view::TablesView;
@@ -19,6 +20,10 @@ use super::tree::{KeyRange, Tree, can_exist};
 
 /// The entries that the search for deleted ranges may pass before one flush.
 const SEARCHED_ENTRIES_MAX: usize = 500_000;
+/// A start does not search a tree with fewer tombstones, since a lane passes them quickly.
+const TOMBSTONES_MIN: u64 = 100_000;
+/// A start does not search a table that has more entries for each tombstone.
+const ENTRIES_PER_TOMBSTONE_MAX: u64 = 8;
 
 /// A memtable as a view sees it.
 pub(super) struct MemtableView {
@@ -59,13 +64,53 @@ impl LsmView {
             if budget.get() == 0 {
                 break;
             }
-            let source =
-                TreeSource { view: self, tree, reads_values: false, budget: Some(&budget) };
-            let range = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
-            // The tables may have any number of live keys in between.
-            deleted_ranges::scan(source, range, Direction::Forward).take(count).for_each(drop);
+            self.pass(tree, &keys, count, Some(&budget));
         }
     }
+
+    /// Passes the long runs of keys that the tables have deleted, which a restart has forgotten.
+    pub(super) fn recover_deleted_ranges(&self) {
+        for (tree, handle) in self.tables.trees.iter() {
+            if !matches!(tree, Tree::Current(_)) || handle.lsm().tombstone_count() < TOMBSTONES_MIN
+            {
+                continue;
+            }
+            let version = handle.lsm().current_version();
+            for (keys, count) in version.iter_tables().flat_map(long_deletions) {
+                self.pass(*tree, &keys, count, None);
+            }
+        }
+    }
+
+    /// Scans a run of `count` deleted keys, which notes its empty ranges.
+    fn pass(
+        &self,
+        tree: Tree,
+        keys: &RangeInclusive<Bytes>,
+        count: usize,
+        budget: Option<&Cell<usize>>,
+    ) {
+        let source = TreeSource { view: self, tree, reads_values: false, budget };
+        let range = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
+        // The tables may have any number of live keys in between.
+        deleted_ranges::scan(source, range, Direction::Forward).take(count).for_each(drop);
+    }
+}
+
+/// The long runs of tombstones in a table that has many, with their lengths.
+fn long_deletions(table: &Table) -> Vec<(RangeInclusive<Bytes>, usize)> {
+    let mut found = Vec::new();
+    if table.tombstone_count() * ENTRIES_PER_TOMBSTONE_MAX < table.metadata.item_count {
+        return found;
+    }
+    let mut rest = table.scan().into_iter().flatten().map_while(Result::ok).fuse();
+    while let Some(first) = rest.find(|it| it.is_tombstone()) {
+        let run = rest.by_ref().take_while(|it| it.is_tombstone());
+        if let Some((last, count @ LONG_DELETION_MIN..)) = run.zip(2..).last() {
+            found.push((first.key.user_key.into()..=last.key.user_key.into(), count));
+        }
+    }
+    found
 }
 
 impl<'a> Source<'a> for TreeSource<'a> {

@@ -110,3 +110,18 @@ fn jumps_over_deleted_keys_change_no_result() {
         }
     }
 }
+
+#[test]
+fn first_scan_after_a_restart_jumps_over_many_deleted_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
+    engine.stop_compactions();
+    for (keys, value) in [(0..5000, Some("v")), (1..100_001, None), (2000..2001, Some("v"))] {
+        write(&engine, TREE, keys, value);
+        engine.persist().unwrap();
+    }
+    drop(engine);
+    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
+    let passed = list(&engine, &*engine.view(), TREE, 2);
+    assert!(passed < 300, "{passed}");
+}
