@@ -151,6 +151,29 @@ fn delete_of_many_values_is_one_update_in_several_turns() {
 }
 
 #[test]
+fn long_delete_with_a_context_is_one_update_that_removes_only_what_was_read() {
+    let state_machine = MachineLimits { scan_keys_max: 100, ..MachineLimits::default() };
+    let limits = Limits { state_machine, ..Limits::default() };
+    let mut cluster = start_with_limits(1, Maintenance::default(), limits);
+    let node = cluster.descriptor(SHARD).members[0].node;
+    let puts: Vec<_> = (0..350).map(|n| Write::put(format!("k{n:03}"), "v")).collect();
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
+    let read = ["k349", "k150", "k001"];
+    let context =
+        read.map(|key| match ask(&mut cluster, LeaderlessOp::Versions { key: key.into() }) {
+            Ok(LeaderlessResult::Versions(versions)) => versions[0].id,
+            other => panic!("{other:?}"),
+        });
+    let replaces = Replaces::These(context.into());
+    let delete = Write::Delete { key: "k".into(), end: KeyEnd::ToEnd, replaces };
+    let before = cluster.status(node, SHARD).last_index;
+    assert_eq!(write_at_once(&mut cluster, &[delete], 1), [Ok(3)]);
+    assert_eq!(cluster.status(node, SHARD).last_index, before.plus(1));
+    assert_eq!(read.map(|key| count_versions(&mut cluster, key)), [Ok(0); 3]);
+    assert_eq!(count_versions(&mut cluster, "k002"), Ok(1));
+}
+
+#[test]
 fn puts_that_are_not_applied_yet_count_against_the_limit_of_versions() {
     let mut cluster = start(1, Maintenance::default());
     let replaces = Replaces::These(Vec::new());

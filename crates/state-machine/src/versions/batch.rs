@@ -84,7 +84,7 @@ impl VersionBatch<'_> {
         self.apply_writes(at, stamp, writes, &DeleteSteps::default())
     }
 
-    /// The stamp and the writes of the next update.
+    /// The stamp and the writes of the next update, with sorted contexts.
     fn decode(
         &self,
         at: UpdatePlace<'_>,
@@ -94,7 +94,17 @@ impl VersionBatch<'_> {
         if index != applied.next() {
             return Err(MachineError::OutOfOrder { shard, applied, index });
         }
-        read_writes(body).map_err(|source| MachineError::Entry { shard, index, source })
+        let (stamp, mut writes) =
+            read_writes(body).map_err(|source| MachineError::Entry { shard, index, source })?;
+        for write in &mut writes {
+            // A context may be long, and each version of each row is looked up in it.
+            if let Write::Put { replaces: Replaces::These(versions), .. }
+            | Write::Delete { replaces: Replaces::These(versions), .. } = &mut write.write
+            {
+                versions.sort_unstable();
+            }
+        }
+        Ok((stamp, writes))
     }
 
     fn apply_writes(
@@ -105,13 +115,7 @@ impl VersionBatch<'_> {
         steps: &DeleteSteps,
     ) -> Result<Vec<u64>, MachineError> {
         let mut changed = Vec::with_capacity(writes.len());
-        for (part, mut write) in (0..).zip(writes) {
-            // A context may be long, and each version of each row is looked up in it.
-            if let Write::Put { replaces: Replaces::These(versions), .. }
-            | Write::Delete { replaces: Replaces::These(versions), .. } = &mut write.write
-            {
-                versions.sort_unstable();
-            }
+        for (part, write) in (0..).zip(writes) {
             let id = VersionId { origin: at.origin, number: at.number, part };
             let version = Version { id, stamp, value: Bytes::new() };
             let progress = steps.0.get(&changed.len());
@@ -165,10 +169,8 @@ impl VersionBatch<'_> {
         // A concurrent version stays even if a context names it: on another replica it may arrive
         // after this write (LEADERLESS-5).
         let is_older = |old: &VersionId| old.origin == origin || old.is_in(before);
-        let is_replaced = |old: &VersionId, replaces: &Replaces| match replaces {
-            Replaces::All => is_older(old),
-            Replaces::These(versions) => is_older(old) && versions.binary_search(old).is_ok(),
-        };
+        let is_replaced =
+            |old: &VersionId, replaces: &Replaces| is_older(old) && covers(replaces, old);
         // If so, the write has the same result for a row that can't be read as on the other replicas.
         let replaces_row = |store: &VersionStore, replaces: &Replaces| {
             let mut applied = store.state.has.iter();
@@ -384,5 +386,13 @@ impl VersionBatch<'_> {
         }
         keys.extend(self.rows.range::<[u8], _>(bounds(&from, &to)).map(|(key, _)| key.clone()));
         Ok(keys.into_iter().collect())
+    }
+}
+
+/// Whether a write has no context, or a sorted one that names the version.
+fn covers(replaces: &Replaces, version: &VersionId) -> bool {
+    match replaces {
+        Replaces::All => true,
+        Replaces::These(versions) => versions.binary_search(version).is_ok(),
     }
 }

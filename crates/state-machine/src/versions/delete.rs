@@ -57,11 +57,8 @@ impl VersionStore {
             Replaces::These(_) => None,
         };
         if end != KeyEnd::Single && format.has(Feature::WorkBudgets) {
-            let next = self.count_values(view, &key, &end, visits)?;
-            // Other deletes stay whole, and each replica applies them in steps.
-            if let (Some(next), Replaces::These(_)) = (next, &replaces) {
-                end = KeyEnd::Until(next);
-            }
+            // Values never divide a delete, because each replica removes them in steps.
+            self.count_values(view, &key, &end, visits)?;
         }
         visits.add(of_collections);
         let rest = match &end {

@@ -10,7 +10,7 @@ use atoll_api::write::{LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Write};
 use bytes::Bytes;
 
-use super::{UpdatePlace, VersionBatch};
+use super::{UpdatePlace, VersionBatch, covers};
 use crate::error::MachineError;
 use crate::versions::visits::Visits;
 use crate::versions::{Kind, SHARD_BYTES, bounds, split_element};
@@ -59,7 +59,7 @@ impl VersionBatch<'_> {
     ) -> Result<Option<Vec<u64>>, MachineError> {
         let (stamp, writes) = self.decode(at, body)?;
         for (part, logged) in writes.iter().enumerate() {
-            let Some((key, end)) = deleted_range(logged) else { continue };
+            let Some((key, end, replaces)) = deleted_range(logged) else { continue };
             let start = steps.0.get(&part).map_or(key, |it| &it.next).clone();
             let Some(next) =
                 self.store.count_values(&*self.view, &start, end, &mut Visits::default())?
@@ -70,7 +70,7 @@ impl VersionBatch<'_> {
             let mut kept = self.collection_keys(logged, &start, &end)?;
             kept.extend(writes.iter().map(|it| it.write.key().clone()));
             kept.retain(|key| end.contains(&start, key));
-            let (deleted, skipped) = self.delete_values(at, &start, &end, &kept)?;
+            let (deleted, skipped) = self.delete_values(at, &start, &end, replaces, &kept)?;
             let progress = steps.0.entry(part).or_default();
             progress.next = next;
             progress.deleted += deleted;
@@ -109,6 +109,7 @@ impl VersionBatch<'_> {
         at: UpdatePlace<'_>,
         start: &Bytes,
         end: &KeyEnd,
+        replaces: &Replaces,
         kept: &BTreeSet<Bytes>,
     ) -> Result<(u64, Vec<Vec<u8>>), MachineError> {
         let mut count = 0;
@@ -122,7 +123,7 @@ impl VersionBatch<'_> {
                 skipped.push(row_key);
             } else {
                 count += self.remove_values(&row_key, |old| {
-                    old.origin == at.origin || old.is_in(at.before)
+                    (old.origin == at.origin || old.is_in(at.before)) && covers(replaces, old)
                 })?;
             }
         }
@@ -130,8 +131,8 @@ impl VersionBatch<'_> {
     }
 }
 
-/// The range of a write, if it deletes a range without a context.
-fn deleted_range(logged: &LoggedWrite) -> Option<(&Bytes, &KeyEnd)> {
-    let Write::Delete { key, end, replaces: Replaces::All } = &logged.write else { return None };
-    (*end != KeyEnd::Single).then_some((key, end))
+/// The range and the context of a write, if it deletes a range.
+fn deleted_range(logged: &LoggedWrite) -> Option<(&Bytes, &KeyEnd, &Replaces)> {
+    let Write::Delete { key, end, replaces } = &logged.write else { return None };
+    (*end != KeyEnd::Single).then_some((key, end, replaces))
 }
