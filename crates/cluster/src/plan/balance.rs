@@ -132,7 +132,8 @@ pub fn child_policy(catalog: &Catalog, split: &SplitPlan, is_mergeable: bool) ->
 pub(super) fn inherited_pin(catalog: &Catalog, shard: &Descriptor) -> Pin {
     let has_spare_votes = match catalog.replica_goal(shard.keyspace) {
         Some(ReplicaGoal::Exactly(count)) => votes(shard) > count,
-        _ => Rules::explicit(catalog, shard.keyspace).is_some_and(|it| votes(shard) > it.replicas),
+        _ => Rules::explicit(catalog, shard.keyspace)
+            .is_some_and(|it| !it.policy.is_empty() && votes(shard) > it.replicas),
     };
     match catalog.balance().shard(shard.shard).pin {
         Pin::Members if has_spare_votes => Pin::Members,

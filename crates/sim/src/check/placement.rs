@@ -8,7 +8,9 @@ use atoll_base::{InSyncRecord, NodeId, ShardId, cov_mark};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::catalog::balance::{NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
+use atoll_cluster::catalog::replica_goal::ReplicaGoal;
 use atoll_cluster::descriptor::votes;
+use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::operation::unfinished as operations;
 use atoll_cluster::report::Reports;
 use atoll_cluster::{Catalog, Protocol};
@@ -119,9 +121,15 @@ impl Placement {
     }
 }
 
-/// Whether the shard has taken keys from a pinned one that has more votes than its keyspace asks for.
+/// Whether the shard has taken keys from a pinned one whose extra votes the balancer could remove.
 fn inherits_pin(before: &Catalog, after: &Catalog, shard: ShardId) -> bool {
     let Some(new) = after.live_shard(shard) else { return false };
+    let is_exact = matches!(before.replica_goal(new.keyspace), Some(ReplicaGoal::Exactly(_)));
+    let has_policy = Rules::explicit(before, new.keyspace).is_some_and(|it| !it.policy.is_empty());
+    let may_lose_votes = is_exact || has_policy;
+    if !may_lose_votes || after.balance().shard(shard).pin != Pin::Members {
+        return false;
+    }
     // Allowed by docs/operations.md: "a split or merge passes the pin on with the keys"
     before.shards_in(new.keyspace, &new.start, new.end.as_deref()).any(|old| {
         before.balance().shard(old.shard).pin == Pin::Members

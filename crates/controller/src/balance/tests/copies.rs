@@ -23,7 +23,7 @@ fn two_shards(protocol: Protocol) -> (Model, [ShardId; 2]) {
 }
 
 impl Model {
-    fn run(&mut self, goal: &Goal) {
+    pub(super) fn run(&mut self, goal: &Goal) {
         let id = self.submit(goal);
         assert_eq!(self.operate(id, 30), Some(Ok(())), "{goal}");
     }

@@ -446,3 +446,22 @@ fn zones_are_spread_across_the_allowed_regions() {
     model.place("a", "only=eu,us");
     assert!(model.layouts("a")[0].contains("us"));
 }
+
+#[test]
+fn split_passes_a_pin_on_only_while_the_keyspace_has_a_policy() {
+    for (text, inherited) in [("home=eu", Pin::Members), ("", Pin::None)] {
+        let mut model = Model::in_regions("eu eu eu eu");
+        model.create_in("orders", 1, "home=eu");
+        model.place("orders", text);
+        let shard = model.of_keyspace("orders").remove(0);
+        let spare = (1..=4).find(|id| shard.role_of(NodeId(*id)).is_none()).unwrap();
+        model.run(&super::operations::members(
+            spare,
+            Some(shard.shard),
+            MemberGoal::Add(Role::Voter),
+        ));
+        model.run(&Goal::Split("orders".to_owned(), "m".into()));
+        let child = model.catalog.shard_of(shard.keyspace, b"z").unwrap().shard;
+        assert_eq!(model.catalog.balance().shard(child).pin, inherited, "{text:?}");
+    }
+}
