@@ -54,7 +54,7 @@ impl CatchUpQueue {
         let all = || self.transfers.iter().map(|((_, node), it)| (*node, it));
         let running = all().filter(|(_, it)| it.makes_progress(now));
         let mut nodes: BTreeSet<NodeId> = running.map(|(node, _)| node).collect();
-        nodes.retain(|node| self.must_catch_up(*node, catalog));
+        nodes.retain(|node| self.must_catch_up(*node, now, catalog));
         let awaited = all().filter(|(node, it)| nodes.contains(node) && it.is_alive(now));
         let log_pressure = awaited.map(|(_, it)| it.lag.log_pressure).max();
         let log_pressure = log_pressure.filter(|_| !injected_bug!(WritersOutrunReceiver));
@@ -71,9 +71,10 @@ impl CatchUpQueue {
 
     /// Read replicas may stay behind. But their transfers must end if the node also lacks another shard,
     /// which may wait behind them.
-    fn must_catch_up(&self, node: NodeId, catalog: &Catalog) -> bool {
-        let mut receivers = self.transfers.keys().filter(|(_, to)| *to == node);
-        receivers.any(|(shard, _)| !catalog.is_read_replica(*shard, node))
+    fn must_catch_up(&self, node: NodeId, now: Time, catalog: &Catalog) -> bool {
+        let mut alive =
+            self.transfers.iter().filter(|((_, to), it)| *to == node && it.is_alive(now));
+        alive.any(|((shard, _), _)| !catalog.is_read_replica(*shard, node))
             || injected_bug!(LearnerSlowsWriters)
     }
 
@@ -156,6 +157,18 @@ mod tests {
         let mut queue = queue(&[(3, 2, 300), (3, 2, 200), (3, 1, 900)]);
         let order = [0, 1_000, 2_000, 4_000].map(|ms| admit(&mut queue, ms));
         assert_eq!(order, [vec![2], vec![], vec![1], vec![0]]);
+    }
+
+    #[test]
+    fn stalled_or_silent_voter_is_no_reason_to_wait_for_its_node() {
+        let mut queue = queue(&[(3, 2, 300), (4, 2, 300)]);
+        queue.transfers.last_entry().unwrap().get_mut().lag.is_ready = false;
+        admit(&mut queue, 0);
+        let must_catch_up =
+            |node, ms| queue.must_catch_up(NodeId(node), Time::from_millis(ms), &Catalog::new());
+        assert!(must_catch_up(3, 1_000));
+        assert!(!must_catch_up(3, 10_000));
+        assert!(!must_catch_up(4, 1_000));
     }
 
     #[test]
