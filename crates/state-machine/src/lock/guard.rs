@@ -198,9 +198,14 @@ impl SeenTokens<'_, '_> {
         self.raise(self.scope.floor_key(guard), self.mark_of(guard))
     }
 
-    /// Takes over the floor record of a shard that is merged into this one.
-    pub(crate) fn absorb_floor(&mut self, key: Vec<u8>, value: Bytes) -> Result<(), MachineError> {
+    /// Takes over a mark or floor of a shard that is merged into this one.
+    pub(crate) fn absorb(&mut self, key: Vec<u8>, value: Bytes) -> Result<(), MachineError> {
         self.raise(key, Mark::read(self.scope, value)?)
+    }
+
+    /// Takes a mark that a split moves to another shard out of the counts.
+    pub(crate) fn uncount(&mut self, value: Bytes) -> Result<(), MachineError> {
+        self.subtract(&Mark::read(self.scope, value)?)
     }
 
     fn mark_of(&self, guard: &Guard) -> Mark {
@@ -223,6 +228,10 @@ impl SeenTokens<'_, '_> {
 
     fn delete(&mut self, key: Bytes, mark: &Mark) -> Result<(), MachineError> {
         self.overlay.delete(Tree::Meta, key);
+        self.subtract(mark)
+    }
+
+    fn subtract(&mut self, mark: &Mark) -> Result<(), MachineError> {
         self.counters.marks -= 1;
         MarkCounts(self.scope).add(mark, -1, self.overlay)
     }

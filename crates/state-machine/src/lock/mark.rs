@@ -48,7 +48,7 @@ impl Mark {
 }
 
 impl MarkCounts<'_> {
-    /// Counts anew after a split or merge. Returns the number of all marks and floors.
+    /// Counts the marks that a split has given to a new shard. Returns the number of all marks and floors.
     pub(crate) fn rebuild(&self, overlay: &mut Overlay<'_>) -> Result<u64, MachineError> {
         for (key, _) in self.stored(overlay)? {
             overlay.delete(Tree::Meta, key);

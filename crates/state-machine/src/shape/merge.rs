@@ -119,9 +119,9 @@ impl ApplyBatch<'_> {
         let last = self.records(right, keys::ARCHIVE + 1..keys::FOREIGN)?;
         for (key, value) in before.into_iter().chain(after).chain(last) {
             match key[8] {
-                keys::FLOOR => self.kv.marks().absorb_floor(key_in(&left, &key), value)?,
+                keys::MARK | keys::FLOOR => self.kv.marks().absorb(key_in(&left, &key), value)?,
                 keys::DECISION if injected_bug!(DecisionsNotMerged) => {}
-                keys::ATTACHED..=keys::MARK
+                keys::ATTACHED..=keys::CLAIM
                 | keys::STREAM..=keys::CONTROL
                 | keys::DECISION
                 | keys::EXPIRY => {

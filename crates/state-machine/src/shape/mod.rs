@@ -39,7 +39,6 @@ use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::keys::{self, Scope};
 use crate::kv::check_covers;
-use crate::lock::MarkCounts;
 use crate::state_machine::{StateMachine, load_tables};
 
 impl StateMachine {
@@ -130,7 +129,6 @@ impl ApplyBatch<'_> {
         (self.kv.leases, self.locks, self.intents, self.streams) =
             load_tables(&self.kv.scope, &self.kv.overlay)?;
         self.kv.expiry = ExpiryIndex::load(&self.kv.scope, &self.kv.overlay)?;
-        self.kv.counters.marks = MarkCounts(&self.kv.scope).rebuild(&mut self.kv.overlay)?;
         Ok(())
     }
 

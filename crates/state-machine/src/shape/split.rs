@@ -72,6 +72,9 @@ impl ApplyBatch<'_> {
             if matches!(key[8], keys::FLOOR | keys::FOREIGN_MINIMUM) {
                 self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
             } else if self.home_of(&key)?.is_some_and(|home| child.range.contains(&home)) {
+                if key[8] == keys::MARK {
+                    self.kv.marks().uncount(value.clone())?;
+                }
                 if !(injected_bug!(DecisionsNotSplit) && key[8] == keys::DECISION) {
                     self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
                 }

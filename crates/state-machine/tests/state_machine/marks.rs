@@ -250,3 +250,23 @@ fn a_sweep_without_a_minimum_is_caught() {
     inject(None);
     assert!(accepts(&mut world.keys, &stale, "x"));
 }
+
+/// A guarded transaction that puts these keys.
+fn guarded_puts(lock: Bytes, keys: std::ops::Range<u32>) -> Op {
+    let then = keys.map(|number| TxnStep::put(format!("x{number}"), "")).collect();
+    guarded(
+        &Guard { keyspace: AWAY, lock, token: Token(1) },
+        Op::Txn(TxnOp { then, ..TxnOp::default() }),
+    )
+}
+
+#[test]
+fn split_does_not_pass_the_marks_that_it_has_moved() {
+    let mut left = Replica::of_format_4(MachineLimits::default());
+    left.succeed(1, guarded_puts("l".into(), 0..1000));
+    let before = atoll_base::work::total();
+    let right = left.split(1, &MIDDLE, Epoch(2));
+    let work = atoll_base::work::total() - before;
+    assert!(work < 500, "{work}");
+    assert_eq!([&left, &right].map(|it| it.state_machine.mark_count()), [0, 1000]);
+}
