@@ -96,7 +96,7 @@ impl Scope {
     }
 
     pub(crate) fn meta(&self, tag: u8) -> KeyWriter {
-        KeyWriter::with_capacity(24).u64(self.shard.0).u8(tag)
+        KeyWriter::with_capacity(32).u64(self.shard.0).u8(tag)
     }
 
     /// The key of the only record with `tag`.

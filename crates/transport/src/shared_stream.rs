@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::BufMut;
 use rustls::Connection;
+use tokio::io::Interest;
 use tokio::net::TcpStream;
 
 use crate::tls::{Callers, Tls, TlsIdentity, explain};
@@ -108,13 +109,25 @@ impl SharedStream {
     /// As [`SharedStream::try_read`].
     pub fn try_read_buf(&self, buffer: &mut impl BufMut) -> io::Result<usize> {
         if self.tls.is_none() {
-            return self.tcp.try_read_buf(buffer);
+            return self.read_plain(buffer);
         }
         let mut piece = [0; 4096];
         let length = piece.len().min(buffer.remaining_mut());
         let read = self.try_read(&mut piece[..length])?;
         buffer.put_slice(&piece[..read]);
         Ok(read)
+    }
+
+    /// A read that does not fill the buffer has emptied the socket. Telling the runtime so saves the
+    /// system call that would find it out.
+    fn read_plain(&self, buffer: &mut impl BufMut) -> io::Result<usize> {
+        let (room, mut read) = (buffer.chunk_mut().len(), 0);
+        let result = self.tcp.try_io(Interest::READABLE, || {
+            read = self.tcp.try_read_buf(buffer)?;
+            let is_empty = cfg!(unix) && (1..room).contains(&read);
+            if is_empty { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(read) }
+        });
+        if read > 0 { Ok(read) } else { result }
     }
 
     /// Ready when a read may succeed. Cancel safe: yes.

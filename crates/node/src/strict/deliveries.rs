@@ -219,9 +219,9 @@ impl Deliveries {
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
         self.changed_workers.clear();
         self.changed_streams.clear();
-        let gone = Failure::new(Code::NotLeader, "this replica is no longer the leader");
         for caller in self.take_out(|_| true) {
-            turn.refuse(caller, gone.clone());
+            let text = "this replica is no longer the leader";
+            turn.refuse(caller, Failure::new(Code::NotLeader, text));
         }
     }
 }

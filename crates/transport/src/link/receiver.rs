@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
@@ -175,35 +175,39 @@ impl Receiver {
         let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.alive.clone(), from));
         let mut partners = self.links.partners.subscribe();
         let mut rate = rate_of(&hello, &partners.borrow_and_update());
-        let mut keepalive_at = Instant::now();
         loop {
-            // A task that never has to wait for bytes would not notice an isolation otherwise.
-            if *self.links.isolated.borrow() {
-                return Ok(());
-            }
-            while let Some(frame) = frames.next()? {
-                self.take(frame, from)?;
-            }
-            self.keep_alive(link, rate, &mut keepalive_at).await?;
-            let read = async {
-                if let Ok(more) = timeout(rate.silence_max(settings), frames.read(link)).await {
-                    return Ok(more);
+            let mut keepalive_at = Instant::now();
+            let mut wanted = std::pin::pin!(other_rate(&hello, &mut partners, rate));
+            // Postponing a timer is much cheaper than starting one for each frame.
+            let mut silence = std::pin::pin!(sleep(rate.silence_max(settings)));
+            rate = loop {
+                // A task that never has to wait for bytes would not notice an isolation otherwise.
+                if *self.links.isolated.borrow() {
+                    return Ok(());
                 }
-                opened.iter_mut().for_each(|it| it.count(false));
-                timeout(settings.idle_timeout(), frames.read(link)).await
-            };
-            let more = tokio::select! {
-                biased;
-                more = read => more??,
-                wanted = other_rate(&hello, &mut partners, rate) => {
-                    (rate, keepalive_at) = (wanted, Instant::now());
-                    continue;
+                while let Some(frame) = frames.next()? {
+                    self.take(frame, from)?;
                 }
+                self.keep_alive(link, rate, &mut keepalive_at).await?;
+                silence.as_mut().reset(Instant::now() + rate.silence_max(settings));
+                let read = async {
+                    tokio::select! {
+                        biased;
+                        more = frames.read(link) => return Ok(more),
+                        () = &mut silence => opened.iter_mut().for_each(|it| it.count(false)),
+                    }
+                    timeout(settings.idle_timeout(), frames.read(link)).await
+                };
+                let more = tokio::select! {
+                    biased;
+                    more = read => more??,
+                    wanted = &mut wanted => break wanted,
+                };
+                if more == 0 {
+                    return Ok(());
+                }
+                opened.iter_mut().for_each(|it| it.count(true));
             };
-            if more == 0 {
-                return Ok(());
-            }
-            opened.iter_mut().for_each(|it| it.count(true));
         }
     }
 

@@ -76,11 +76,16 @@ impl Lanes {
         &self.boxes[usize::from(lane.0)]
     }
 
+    /// The lane of `items`, if all have the same.
+    fn only_lane<T>(&self, items: &[T], shard: impl Fn(&T) -> ShardId) -> Option<LaneId> {
+        let mut lanes = items.iter().map(|it| self.lane_of(shard(it)));
+        lanes.next().filter(|first| lanes.all(|lane| lane == *first))
+    }
+
     /// Splits `items` by lane and keeps their order: one push per lane.
     fn split<T>(&self, items: Vec<T>, shard: impl Fn(&T) -> ShardId) -> Vec<(LaneId, Vec<T>)> {
-        let Some(first) = items.first().map(|i| self.lane_of(shard(i))) else { return Vec::new() };
-        if self.boxes.len() == 1 || items.iter().all(|i| self.lane_of(shard(i)) == first) {
-            return vec![(first, items)];
+        if items.is_empty() {
+            return Vec::new();
         }
         let mut lanes: Vec<(LaneId, Vec<T>)> =
             (0..self.count()).map(|lane| (LaneId(lane), Vec::new())).collect();
@@ -96,15 +101,14 @@ impl Lanes {
     /// # Errors
     /// `Overloaded` when a lane's queue is full, `ShuttingDown` when the node stops.
     pub(crate) fn submit(&self, requests: Vec<ShardRequest>) -> Result<(), Failure> {
-        let parts = self.split(requests, |r| r.shard);
-        if let [(lane, _)] = parts[..] {
+        if let Some(lane) = self.only_lane(&requests, |r| r.shard) {
             // Common case: with one lane, a single bounded push is atomic.
-            let Some((_, requests)) = parts.into_iter().next() else { return Ok(()) };
             let weight = requests.len();
             let pushed =
                 self.scheduler(lane).submit(Input::Requests(requests), weight, Urgency::Normal);
             return pushed.map_err(|refused| refusal(lane, refused));
         }
+        let parts = self.split(requests, |r| r.shard);
         for (lane, part) in &parts {
             let refused = self.mailbox(*lane).would_refuse(part.len());
             if let Some(refused) = refused {
@@ -127,15 +131,15 @@ impl Lanes {
 
     /// Enqueues a peer's messages. Returns how many were dropped at full queues.
     pub(crate) fn deliver(&self, from: NodeId, messages: Vec<PeerMessage>) -> usize {
-        let mut dropped = 0;
-        for (lane, messages) in self.split(messages, |m| m.shard) {
+        let deliver = |(lane, messages): (LaneId, Vec<PeerMessage>)| {
             let weight = messages.len();
             let input = Input::Peer { from, messages };
-            if self.scheduler(lane).submit(input, weight, Urgency::Urgent).is_err() {
-                dropped += weight;
-            }
+            self.scheduler(lane).submit(input, weight, Urgency::Urgent).map_or(weight, |()| 0)
+        };
+        match self.only_lane(&messages, |m| m.shard) {
+            Some(lane) => deliver((lane, messages)),
+            None => self.split(messages, |m| m.shard).into_iter().map(deliver).sum(),
         }
-        dropped
     }
 
     /// Sends an input to every lane.
