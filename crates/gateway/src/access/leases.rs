@@ -24,7 +24,8 @@ use super::login::CallerRights;
 const READS_MAX: usize = 256;
 /// Bounds the work for a request with very many leases.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the renewal of an empty copy waits for the other copies of its lease.
+/// How long the renewal of an empty copy waits for the other copies of its lease. The library
+/// recognizes this wait by its length (`SLOW_DENIAL`), so it must not be shorter.
 const OTHER_COPIES_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Login {
