@@ -10,7 +10,6 @@
 //!       check (request validation)
 //!       range, txn                           etcd_store (status, routing of reads)
 //!       queue, lock_queues (for locks, elections)   http (`/version`, `/health`), metrics
-//!       fast_path, reads (fast paths of kv and lock)
 //!   client library -> node
 //! ```
 //!
@@ -22,7 +21,6 @@ mod check;
 mod cluster;
 mod election;
 mod etcd_store;
-pub(crate) mod fast_path;
 pub mod http;
 mod kv;
 mod lease;
@@ -34,7 +32,6 @@ mod page_counts;
 mod queue;
 mod range;
 mod range_stream;
-pub(crate) mod reads;
 mod snapshot;
 mod txn;
 mod watch;
@@ -54,12 +51,12 @@ use atoll_gateway::etcd::translate::KEYSPACE_METADATA;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
+use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::stub::etcdserverpb as stub;
 use atoll_transport::stub::v3electionpb::election_server;
 use atoll_transport::stub::v3lockpb::lock_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::sync::watch as signal;
-use tonic::service::Routes;
 use tonic::{Request, Status};
 
 use self::etcd_store::EtcdStore;
@@ -130,10 +127,10 @@ impl Etcd {
         })
     }
 
-    /// Adds etcd's services to those of a server.
-    pub fn add_to(self: &Arc<Self>, routes: &mut Routes) {
+    /// Returns etcd's services.
+    pub fn services(self: &Arc<Self>) -> Vec<GrpcService> {
         let bytes_max = self.limits.request_bytes_max + OVERHEAD_BYTES;
-        for service in [
+        vec![
             stub::kv_server::service(self.clone()).request_bytes_max(bytes_max),
             stub::lease_server::service(self.clone()),
             stub::watch_server::service(self.clone()),
@@ -142,9 +139,7 @@ impl Etcd {
             stub::auth_server::service(self.clone()),
             lock_server::service(self.clone()),
             election_server::service(self.clone()),
-        ] {
-            service.add_to(routes);
-        }
+        ]
     }
 
     /// The size limit of a JSON request, with room for Base64 and the names of fields.
@@ -192,10 +187,10 @@ impl Etcd {
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
         let call = match known {
             Some(known) if !known.store.is_dropped() => known,
-            _ => self.find(name).await.map_err(|f| refusal::while_starting(&f))?,
+            _ => Box::pin(self.find(name)).await.map_err(|f| refusal::while_starting(&f))?,
         };
 
-        if wants_leader && !call.store.has_leader() && !finds_leader(&call.store).await {
+        if wants_leader && !call.store.has_leader() && !Box::pin(finds_leader(&call.store)).await {
             return Err(refusal::no_leader());
         }
         Ok(call.with_timeout(timeout))
@@ -287,6 +282,6 @@ impl CallContext {
                 Err(failure) => self.store.on_local_failure(&failure),
             }
         }
-        self.keyspace.ask(body).await
+        Box::pin(self.keyspace.ask(body)).await
     }
 }

@@ -181,7 +181,7 @@ impl Plan {
     }
 
     /// Whether it must notice a compaction that another node has just acknowledged.
-    pub(super) fn needs_newest_compaction(&self) -> bool {
+    fn needs_newest_compaction(&self) -> bool {
         self.revision().is_some() && self.consistency == Consistency::Linearizable
     }
 
@@ -198,6 +198,19 @@ impl Plan {
 
     /// Reads all pages. Also returns the store's newest revision.
     pub(super) async fn read(
+        &self,
+        call: &CallContext,
+        json: Option<FromJson>,
+    ) -> Result<(Revision, pb::RangeResponse), Failure> {
+        if !self.is_one_key() {
+            // This future is large, and a get would pay for its copies.
+            return Box::pin(self.read_range(call, json)).await;
+        }
+        let (newest, found) = self.read_one(call).await?;
+        Ok((newest, self.finish(found)))
+    }
+
+    async fn read_range(
         &self,
         call: &CallContext,
         json: Option<FromJson>,
@@ -223,9 +236,6 @@ impl Plan {
         call: &CallContext,
         growth: &mut Growth,
     ) -> Result<(Revision, Found), Failure> {
-        if self.is_one_key() {
-            return self.read_one(call).await;
-        }
         let known_count = self.known_count(call).await?;
         let count_total = self.query.count_total && known_count.is_none();
         let first = RangeQuery { count_total, ..self.query.clone() };
@@ -311,18 +321,6 @@ impl Plan {
     /// Whether a point read, which is faster than a range, can serve this.
     fn is_one_key(&self) -> bool {
         self.query.end == KeyEnd::Single && self.query.at.is_none() && !self.query.count_only
-    }
-
-    /// The request, if one response is likely to be enough: for a single key, or a range without a
-    /// limit. Limited ranges need a separate count.
-    pub(super) fn single_request(&self) -> Option<RequestBody> {
-        let consistency = self.consistency;
-        if self.is_one_key() {
-            let key = self.query.start.clone();
-            return Some(RequestBody::Get { key, at: None, consistency });
-        }
-        let is_bounded = self.limit.is_some() || self.query.count_only;
-        (!is_bounded).then(|| RequestBody::Range { query: self.query.clone(), consistency })
     }
 
     async fn read_one(&self, call: &CallContext) -> Result<(Revision, Found), Failure> {

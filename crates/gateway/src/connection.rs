@@ -1,7 +1,7 @@
 //! Serves one HTTP/2 connection.
 //!
-//! One task drives the connection and its [`CallBatch`], such as etcd's range reads that arrive
-//! together. Every other call gets its own task.
+//! One task drives the connection and the calls of the batched path (`batch`). Every other call gets
+//! its own task.
 //!
 //! An idle connection is pinged and closed if nothing arrives. Any received byte counts, so slow
 //! readers stay connected.
@@ -16,14 +16,18 @@ use std::time::Duration;
 use atoll_transport::Accepted;
 use atoll_transport::limits::WireLimits;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::future::Either;
+use futures_util::stream::FuturesUnordered;
 use h2::{Ping, PingPong};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
 use super::authority::Authorities;
-use super::service::{CallBatch, Service};
+use super::batch;
+use super::service::Service;
 use super::silence_limits::ShortestLimit;
-use super::stream;
+use super::stream::{IncomingBody, IncomingCall};
 use super::waiting_calls::WaitingCalls;
 
 /// Size limit of a request's headers.
@@ -32,6 +36,8 @@ const HEAD_BYTES_MAX: u32 = 16 << 10;
 const SEND_BYTES_MAX: usize = 400 << 10;
 /// The connection is closed after this many stream resets for the peer's protocol errors.
 const STREAM_ERRORS_MAX: usize = 1024;
+/// After so many bytes of responses the connection writes, and lets other tasks run.
+const ENCODED_BYTES_MAX: usize = 1 << 20;
 
 /// Serves a connection until it closes. After `stop`, finishes the calls in progress.
 pub(super) async fn serve(
@@ -57,63 +63,53 @@ pub(super) async fn serve(
     // The acceptor has already seen the first bytes.
     let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };
     let Some(ping) = http.ping_pong() else { return };
-    let keepalive =
+    let mut keepalive =
         Keepalive::new(ping, received, limits, service.remote.silence_limits.shortest());
     let waiting = WaitingCalls::new(limits.streams_max);
-    let mut connection = Connection {
-        http,
-        keepalive,
-        batch: (service.fast_paths.batch)(&service),
-        service,
-        waiting,
-    };
+    let service = Arc::new(service);
+    // The set wakes its task once more if it has polled all of its entries. This one prevents that.
+    let mut calls = FuturesUnordered::from_iter([Either::Left(std::future::pending::<usize>())]);
     let mut stopped = pin!(super::deadline::stopped(stop));
     let mut is_stopping = false;
     std::future::poll_fn(|cx| {
         if !is_stopping && stopped.as_mut().poll(cx).is_ready() {
             is_stopping = true;
-            connection.http.graceful_shutdown();
+            http.graceful_shutdown();
         }
-        connection.poll(cx)
-    })
-    .await;
-}
-
-struct Connection {
-    http: h2::server::Connection<Authorities<Accepted>, Bytes>,
-    keepalive: Keepalive,
-    service: Service,
-    batch: Box<dyn CallBatch>,
-    waiting: WaitingCalls,
-}
-
-impl Connection {
-    /// Returns `Ready` when the connection has closed.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.keepalive.poll(cx).is_ready() {
+        if keepalive.poll(cx).is_ready() {
             return Poll::Ready(());
         }
+        let mut encoded_bytes = 0;
         loop {
-            // Accepts requests and flushes pending frames.
-            loop {
-                match self.http.poll_accept(cx) {
-                    Poll::Ready(Some(Ok((request, respond)))) => {
-                        let (head, body) = request.into_parts();
-                        let call = stream::IncomingCall { head, body: body.into(), respond };
-                        if let Some(call) = self.batch.begin(call, cx) {
-                            self.waiting.spawn(&self.service, call);
-                        }
+            while encoded_bytes < ENCODED_BYTES_MAX
+                && let Poll::Ready(Some(bytes)) = calls.poll_next_unpin(cx)
+            {
+                encoded_bytes += bytes;
+            }
+            let calls_before = calls.len();
+            // This also sends the responses.
+            while let Poll::Ready(accepted) = http.poll_accept(cx) {
+                // Protocol errors and disconnects are routine and not logged.
+                let Some(Ok((request, respond))) = accepted else { return Poll::Ready(()) };
+                let (head, body) = request.into_parts();
+                let call = IncomingCall { head, body: IncomingBody(body), respond };
+                match batch::admit(&service, &call.head) {
+                    Some(admitted) => {
+                        calls.push(Either::Right(batch::serve(&service, call, admitted)))
                     }
-                    // Protocol errors and disconnects are routine and not logged.
-                    Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(()),
-                    Poll::Pending => break,
+                    None => waiting.spawn(&service, call),
                 }
             }
-            if self.batch.poll(&self.service, cx).is_pending() {
+            if encoded_bytes >= ENCODED_BYTES_MAX {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            if calls.len() == calls_before {
                 return Poll::Pending;
             }
         }
-    }
+    })
+    .await;
 }
 
 /// Detects a dead peer with pings.

@@ -1,8 +1,17 @@
 //! When a call must end: at its caller's timeout, or when the node stops.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
+use tonic::Status;
+use tonic::codegen::http::{HeaderMap, HeaderName};
+
+use super::method::{describe, is_own_api};
+
+/// The header with a call's timeout.
+pub(crate) const GRPC_TIMEOUT: &str = "grpc-timeout";
 
 /// Waits until `stop` is set or its sender is dropped.
 pub async fn stopped(mut stop: watch::Receiver<bool>) {
@@ -11,15 +20,34 @@ pub async fn stopped(mut stop: watch::Receiver<bool>) {
 
 /// The header `grpc-timeout`.
 pub fn request_timeout<T>(request: &tonic::Request<T>) -> Option<Duration> {
-    timeout_in(request.metadata().get(GRPC_TIMEOUT)?.as_bytes())
+    timeout_in(request.metadata().as_ref())
 }
 
-/// The header with a call's timeout.
-pub const GRPC_TIMEOUT: &str = "grpc-timeout";
+/// The time after which a call is cancelled. The handlers of etcd's calls on keys end by themselves
+/// then, with etcd's own error.
+pub(crate) fn enforced_timeout(path: &str, headers: &HeaderMap) -> Option<Duration> {
+    timeout_in(headers)
+        .filter(|_| is_own_api(path) || describe(path).is_none_or(|it| !it.is_batched))
+}
 
-/// Parses a `grpc-timeout` value: digits and a unit.
-pub fn timeout_in(header: &[u8]) -> Option<Duration> {
-    let text = std::str::from_utf8(header).ok()?;
+/// Fails if `call` takes longer than `timeout`. A call that need not wait gets no timer.
+pub(crate) fn within<T>(
+    timeout: Option<Duration>,
+    mut call: impl Future<Output = Result<T, Status>> + Unpin,
+) -> impl Future<Output = Result<T, Status>> {
+    let mut timer = None;
+    poll_fn(move |cx| {
+        let result = call.poll_unpin(cx);
+        let Some(timeout) = timeout.filter(|_| result.is_pending()) else { return result };
+        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        timer.poll_unpin(cx).map(|()| Err(Status::deadline_exceeded("context deadline exceeded")))
+    })
+}
+
+/// Parses the header `grpc-timeout`: digits and a unit.
+fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
+    static NAME: HeaderName = HeaderName::from_static(GRPC_TIMEOUT);
+    let text = headers.get(&NAME)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let n: u64 = digits.parse().ok()?;
     Some(match unit {

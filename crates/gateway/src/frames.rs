@@ -18,7 +18,7 @@ pub(super) const PREFIX: usize = 5;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Whether this is an uncompressed protobuf gRPC request.
-pub fn is_plain(head: &http::request::Parts) -> bool {
+pub(super) fn is_plain(head: &http::request::Parts) -> bool {
     let headers = &head.headers;
     let content = headers.get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
     head.method == http::Method::POST
@@ -43,7 +43,7 @@ pub(super) fn body_of(chunks: impl Stream<Item = Result<Bytes, Status>> + Send +
 
 /// The message, if the chunk holds exactly one. It is copied, because a long-lived slice would pin
 /// the whole receive buffer.
-pub fn one_message(piece: &[u8]) -> Option<Bytes> {
+fn one_message(piece: &[u8]) -> Option<Bytes> {
     let (is_plain, length) = prefix_of(piece)?;
     let is_it = is_plain && PREFIX + length == piece.len() && length <= MESSAGE_BYTES_MAX;
     is_it.then(|| Bytes::copy_from_slice(&piece[PREFIX..]))
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_single_small_message_takes_the_fast_path() {
+    async fn only_a_single_small_message_takes_the_batched_path() {
         let message = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let framed = [&[0, 0, 0, 0, 6][..], &message.encode_to_vec()].concat();
         let (head, tail) = framed.split_at(7);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_requests_take_the_fast_path() {
+    fn only_plain_requests_take_the_batched_path() {
         let request = |method: &str, headers: &[(&str, &str)]| {
             let request = http::Request::builder().method(method).uri("/etcdserverpb.KV/Range");
             let add = |request: http::request::Builder, (name, value): &(&str, &str)| {

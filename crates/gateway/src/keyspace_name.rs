@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
-use tonic::codegen::http::{HeaderValue, Request, Uri};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{HeaderValue, Uri};
 
 use super::access::Access;
 use super::etcd::methods::descriptor;
@@ -36,15 +37,15 @@ pub(super) enum KeyspaceName {
 
 impl KeyspaceName {
     /// Returns `None` for a service that has no keyspaces.
-    pub(super) fn of<B>(request: &Request<B>, access: &Arc<Access>) -> Option<Self> {
-        let path = request.uri().path();
+    pub(super) fn of(head: &Parts, access: &Arc<Access>) -> Option<Self> {
+        let path = head.uri.path();
         if path.starts_with("/atoll.") {
-            return Some(Self::InMessage(request.uri().clone()));
+            return Some(Self::InMessage(head.uri.clone()));
         }
         if !ETCD_SERVICES.iter().any(|service| path.starts_with(service)) {
             return None;
         }
-        let header = request.headers().get(KEYSPACE_METADATA).cloned();
+        let header = head.headers.get(KEYSPACE_METADATA).cloned();
         Some(header.map_or_else(|| Self::EtcdDefault(access.clone()), Self::InHeader))
     }
 

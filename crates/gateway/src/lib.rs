@@ -2,25 +2,25 @@
 //! each request.
 //!
 //! ```text
-//!   serving (accept) ─> connection ─┬─> a gateway's batch of calls, on the connection's task
-//!                                   └─> stream (a task) ─> service: access ─┬─> a fast path
-//!                                                                           └─> tonic's routes
+//!   serving (accept) ─> connection ─┬─> batch (the connection's task): access ─> the handler
+//!                                   └─> service (a task each): access ─> tonic's routes ─> the handler
 //! ```
 //!
 //! A JSON request (`json`) becomes a gRPC call before the access check.
 //!
-//! It imports no gateway: they register their routes and fast paths with [`service::Service`].
+//! It imports no gateway: they register their services with [`service::Service`].
 
 pub mod accept;
 pub mod access;
 pub(crate) mod authority;
+mod batch;
 pub(crate) mod budgeted_body;
+mod call_account;
 pub(crate) mod connection;
 pub mod cut_off;
 pub mod deadline;
 pub mod etcd;
-pub mod fast_path;
-pub mod frames;
+mod frames;
 mod gzip;
 pub mod http_route;
 pub mod in_flight;
@@ -28,14 +28,14 @@ mod json;
 mod keyspace_name;
 pub mod method;
 pub mod peer_port;
-pub mod recorded;
+mod recorded;
 pub mod response;
 mod response_counter;
 pub mod service;
 pub mod serving;
 pub mod silence_limits;
 pub mod site;
-pub mod stream;
+mod stream;
 pub mod streaming;
 pub(crate) mod waiting_calls;
 

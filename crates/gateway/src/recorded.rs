@@ -9,15 +9,12 @@ use atoll_transport::limits::CLIENT_NAME;
 use atoll_transport::node_token::MEMBER_METADATA;
 use foldhash::HashMap;
 use tonic::codegen::http::header::USER_AGENT;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
 use super::etcd::methods::SCHEMA;
 use super::method::describe;
-
-/// When a call began that has already waited elsewhere, as an extension of its request.
-#[derive(Clone, Copy)]
-pub struct Began(pub Instant);
 
 /// Each method by its path. Only these names become labels (DIAGNOSTICS-1).
 static CALLS: LazyLock<HashMap<String, (RequestKind, Scope)>> = LazyLock::new(|| {
@@ -40,8 +37,8 @@ static CALLS: LazyLock<HashMap<String, (RequestKind, Scope)>> = LazyLock::new(||
 });
 
 /// Returns the record of a call, unless another node makes it for a client of its own.
-pub(super) fn begin<B>(requester: Arc<Requester>, request: &Request<B>) -> Option<(Record, Scope)> {
-    let (headers, connection) = (request.headers(), &requester.connection);
+pub(super) fn begin(requester: Arc<Requester>, head: &Parts) -> Option<(Record, Scope)> {
+    let (headers, connection) = (&head.headers, &requester.connection);
     if matches!(requester.role, Role::Node | Role::Pending) && headers.contains_key(MEMBER_METADATA)
     {
         connection.claims_membership.store(true, Relaxed);
@@ -50,8 +47,8 @@ pub(super) fn begin<B>(requester: Arc<Requester>, request: &Request<B>) -> Optio
         }
     }
     set_name(connection, headers);
-    let (call, scope) = *CALLS.get(request.uri().path())?;
-    let began = request.extensions().get().map_or_else(Instant::now, |Began(at)| *at);
+    let (call, scope) = *CALLS.get(head.uri.path())?;
+    let began = Instant::now();
     if scope == Scope::EachRequest {
         connection.count(call.api, (0, 0), began);
     }
@@ -59,13 +56,13 @@ pub(super) fn begin<B>(requester: Arc<Requester>, request: &Request<B>) -> Optio
 }
 
 /// Names a connection after the headers of its first request.
-pub fn set_name(connection: &Connection, headers: &HeaderMap) {
+fn set_name(connection: &Connection, headers: &HeaderMap) {
     let name = || headers.get(CLIENT_NAME).or_else(|| headers.get(USER_AGENT));
     connection.set_name(|| name().map_or(b"", |name| name.as_bytes()));
 }
 
 /// Returns the header `traceparent`.
-pub fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
+fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
     headers.get("traceparent").map(|value| value.as_bytes())
 }
 

@@ -8,29 +8,23 @@ use atoll_transport::response_chunks::ResponseChunks;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Frame};
-use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Response, Status};
-
-use super::frames::framed;
 
 /// What the handler of a gRPC method returns.
 pub type RpcResult<T> = Result<Response<T>, Status>;
 
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
 
-/// Encodes a result as a gRPC response.
-pub(crate) fn respond<T: Message>(answer: RpcResult<T>) -> http::Response<OutgoingBody> {
-    let (metadata, message, extensions) = match answer {
-        Ok(answer) => answer.into_parts(),
-        Err(status) => return status.into_http(),
-    };
-    let mut response = http::Response::new(OutgoingBody::Whole(Whole::new(&message)));
+/// The response with one message, which already has its prefix.
+pub(crate) fn whole_response(response: Response<Bytes>) -> http::Response<OutgoingBody> {
+    let (metadata, message, _) = response.into_parts();
+    let whole = Whole { message: Some(message), is_over: false };
+    let mut response = http::Response::new(OutgoingBody::Whole(whole));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    *response.extensions_mut() = extensions;
     response
 }
 
@@ -111,13 +105,6 @@ pub struct Whole {
     is_over: bool,
 }
 
-/// The headers of a successful response.
-pub fn grpc_head() -> http::Response<()> {
-    let mut head = http::Response::new(());
-    head.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    head
-}
-
 /// The trailers of a success.
 fn success() -> http::HeaderMap {
     let mut trailers = http::HeaderMap::with_capacity(1);
@@ -127,7 +114,7 @@ fn success() -> http::HeaderMap {
 
 impl Whole {
     /// Sends the response without waiting for flow control, since it is already in memory.
-    pub fn send(
+    pub(crate) fn send(
         self,
         head: http::Response<()>,
         mut respond: SendResponse<Bytes>,
@@ -139,14 +126,9 @@ impl Whole {
         stream.send_trailers(success())
     }
 
-    /// Encodes the only message of a response.
-    pub fn new(message: &impl Message) -> Self {
-        Self { message: Some(framed(message)), is_over: false }
-    }
-
     /// Holds the memory that `count` returns for the message's size until the message is sent.
     #[must_use]
-    pub fn counted(self, count: impl FnOnce(usize) -> ResponseMemory) -> Self {
+    pub(crate) fn counted(self, count: impl FnOnce(usize) -> ResponseMemory) -> Self {
         Self { message: self.message.map(|it| count(it.len()).attach_to(it)), ..self }
     }
 
@@ -165,15 +147,12 @@ impl Whole {
 mod tests {
     use std::future::poll_fn;
 
-    use atoll_wire::etcd::etcdserverpb as pb;
-
     use super::*;
     use crate::frames::PREFIX;
 
     #[tokio::test]
     async fn an_answer_is_its_message_and_a_status() {
-        let answer = pb::PutResponse { header: None, prev_kv: None };
-        let response = respond(Ok(Response::new(answer)));
+        let response = whole_response(Response::new(Bytes::from_static(&[0; PREFIX])));
         assert_eq!(response.headers()["content-type"], "application/grpc");
         let mut body = response.into_body();
         let mut next = async || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
@@ -182,8 +161,5 @@ mod tests {
         let trailers = next().await.unwrap().unwrap().into_trailers().unwrap();
         assert_eq!(trailers["grpc-status"], "0");
         assert!(next().await.is_none());
-        let refused = respond::<pb::PutResponse>(Err(Status::not_found("no lease")));
-        assert_eq!(refused.headers()["grpc-status"], "5");
-        assert_eq!(refused.headers()["grpc-message"], "no%20lease");
     }
 }

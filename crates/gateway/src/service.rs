@@ -1,16 +1,15 @@
-//! Passes each call through the access check to a fast path or to the general path, tonic's
-//! routing.
+//! The general path: passes each call through the access check to tonic's routing.
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use atoll_runtime::diagnostics::ObservedCall;
 use atoll_runtime::spawn::{Scope, spawn};
+use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::response_chunks::ResponseSlot;
 use atoll_transport::{ConnectInfo, TlsIdentity};
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Incoming};
 use tonic::Status;
@@ -19,18 +18,17 @@ use tonic::codegen::{Service as _, StdError, http};
 use tonic::service::Routes;
 
 use super::access::{self, Access, Remote};
-use super::budgeted_body::{BudgetedBody, CallReservation, CallerBudget};
-use super::deadline::{GRPC_TIMEOUT, timeout_in};
+use super::batch::BatchedMethods;
+use super::call_account::CallAccount;
+use super::deadline::{enforced_timeout, within};
 use super::etcd::handled::HandledCalls;
-use super::fast_path::FastMethod;
-use super::frames::{ReadAhead, is_plain};
+use super::gzip;
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
-use super::keyspace_name::KeyspaceName;
+use super::method::is_own_api;
 use super::response::{ChunkedBody, OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, answer};
-use super::{gzip, recorded};
 
 /// All gRPC services, as one connection sees them.
 #[derive(Clone)]
@@ -41,46 +39,28 @@ pub struct Service {
     pub handled: HandledCalls,
     /// The other side of the connection.
     pub remote: Arc<Remote>,
-    pub(super) fast_paths: Arc<FastPaths>,
-    /// The general path.
+    pub(super) batched: Arc<BatchedMethods>,
     routes: Routes,
     /// Size limit of a JSON request to etcd's API.
     json_bytes_max: usize,
 }
 
-/// What a gateway registers besides its routes.
-pub struct FastPaths {
-    /// The unary methods that bypass tonic's routes.
-    pub methods: Vec<FastMethod>,
-    /// Creates the batch of calls of one connection.
-    pub batch: Box<NewBatch>,
-}
-
-/// Creates the batch of a new connection.
-type NewBatch = dyn Fn(&Service) -> Box<dyn CallBatch> + Send + Sync;
-
-/// Calls that a connection's own task serves together, without a task for each. They skip the
-/// access check, so the batch must make it.
-pub trait CallBatch: Send {
-    /// Starts a call, or returns it if it is not eligible.
-    fn begin(&mut self, call: IncomingCall, cx: &mut Context<'_>) -> Option<IncomingCall>;
-
-    /// Submits new calls and responds to finished ones. Returns `Ready` if any finished.
-    fn poll(&mut self, service: &Service, cx: &mut Context<'_>) -> Poll<()>;
-}
-
 impl Service {
-    /// Combines the routes and fast paths of the gateways with access control.
+    /// Puts access control in front of the gateways' services and of all other `routes`.
     pub fn new(
-        routes: Routes,
-        fast_paths: FastPaths,
+        services: Vec<GrpcService>,
+        mut routes: Routes,
         flight: InFlight,
         handled: HandledCalls,
         access: Arc<Access>,
         json_bytes_max: usize,
     ) -> Self {
+        let unbatched = &access.ctx.metrics.unbatched_calls;
+        let counter = |reason| unbatched.get_or_create(&[("reason", reason)]).clone();
+        let batched = Arc::new(BatchedMethods::of(&services, counter));
+        services.into_iter().for_each(|service| service.add_to(&mut routes));
         let remote = Remote::new(access, None, TlsIdentity::Anonymous);
-        Self { routes, flight, handled, remote, fast_paths: Arc::new(fast_paths), json_bytes_max }
+        Self { routes, flight, handled, remote, batched, json_bytes_max }
     }
 
     /// Returns the services for one connection.
@@ -89,7 +69,7 @@ impl Service {
     }
 
     /// Serves a call in a new task, which drops `held` when the call ends.
-    pub fn spawn(&self, incoming: IncomingCall, held: impl Send + 'static) {
+    pub(super) fn spawn(&self, incoming: IncomingCall, held: impl Send + 'static) {
         let IncomingCall { head, body, respond } = incoming;
         let request = http::Request::from_parts(head, body);
         match Dialect::of(request.uri().path()) {
@@ -139,94 +119,36 @@ impl Service {
     /// caller that converts the responses.
     pub(super) fn answer_grpc<B>(
         &self,
-        mut request: http::Request<B>,
+        request: http::Request<B>,
     ) -> (impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>, ResponseCounter)
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
-        let counted = self.handled.begin(request.uri().path());
-        let requester = self.remote.requester(request.headers());
-        let record = recorded::begin(requester.clone(), &request);
-        let observed = record.map(|(record, scope)| ObservedCall::new(record, scope));
-        let counter = ResponseCounter(observed.clone());
-        let reservation = CallReservation::default();
-        let access = &self.remote.access;
-        let budget =
-            CallerBudget { node: access.ctx.request_budget.clone(), requester: Some(requester) };
-        let keyspace = KeyspaceName::of(&request, access);
-        let call = if gzip::take_header(request.headers_mut()) {
-            let bytes_max = access::grpc::message_bytes_max(access, request.uri().path());
-            let plain =
-                request.map(|it| gzip::decompress(Body::new(it), budget.clone(), bytes_max));
-            self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
+        let (mut head, body) = request.into_parts();
+        let (account, budget) = CallAccount::begin(&self.remote, &self.handled, &head);
+        let body = if gzip::take_header(&mut head.headers) {
+            let bytes_max = access::grpc::message_bytes_max(&self.remote.access, head.uri.path());
+            let plain = gzip::decompress(Body::new(body), budget.caller.clone(), bytes_max);
+            Body::new(budget.count(plain))
         } else {
-            self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
+            Body::new(budget.count(body))
         };
-        let response = async move {
-            let _reservation = reservation;
-            let response = match observed.clone() {
-                Some(observed) => observed.run(call, recorded::failure).await,
-                None => call.await,
-            };
-            let response = response.map(|body| ResponseCounter(observed).track_body(body));
-            match counted {
-                Some(counted) => counted.end_with(response),
-                None => response,
-            }
-        };
-        (response, counter)
+        let counter = account.response_counter();
+        (account.run(self.answer(http::Request::from_parts(head, body))), counter)
     }
 
     /// Responds to any request, after checking the caller's permissions.
-    fn answer<B>(&self, request: http::Request<B>) -> ResponseFuture
-    where
-        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
-    {
-        let path = request.uri().path();
-        let fast = self.fast_paths.methods.iter().position(|method| method.path == path);
-        if fast.is_some() && self.remote.is_unrestricted() {
-            return self.dispatch(fast, request);
-        }
-        let (this, login) = (self.clone(), self.remote.login(request.headers()));
-        let request = request.map(Body::new);
-        Box::pin(async move {
-            let served = access::grpc::serve(login, request, move |it| this.dispatch(fast, it));
-            served.await.unwrap_or_else(Status::into_http)
-        })
-    }
-
-    /// `fast` is the position of the request's method among the fast paths.
-    fn dispatch<B>(&self, fast: Option<usize>, request: http::Request<B>) -> ResponseFuture
-    where
-        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
-    {
-        let ((mut head, body), routes) = (request.into_parts(), self.routes.clone());
-        let needs_timer = |at: usize| {
-            self.fast_paths.methods[at].waits && head.headers.contains_key(GRPC_TIMEOUT)
+    pub(super) fn answer(&self, request: http::Request<Body>) -> ResponseFuture {
+        let (routes, flight) = (self.routes.clone(), self.flight.clone());
+        let login = self.remote.login(request.headers());
+        let route = move |request| -> ResponseFuture {
+            Box::pin(async move {
+                let _flight_guard = flight.begin();
+                route(routes, request).await
+            })
         };
-        let fast = fast.filter(|at| is_plain(&head) && !needs_timer(*at));
-        let (fast_paths, flight_guard) = (self.fast_paths.clone(), self.flight.begin());
         Box::pin(async move {
-            let _flight_guard = flight_guard;
-            let Some(at) = fast else {
-                return general_path(routes, http::Request::from_parts(head, Body::new(body)))
-                    .await;
-            };
-            let mut body = ReadAhead::new(body);
-            let message = match body.only_message().await {
-                Ok(message) => message,
-                Err(status) => return status.into_http(),
-            };
-            match message.and_then(|message| (fast_paths.methods[at].handler)(&mut head, message)) {
-                Some(response) => {
-                    // Releases the connection's receive buffer while the call runs.
-                    drop(body);
-                    response.await
-                }
-                None => {
-                    general_path(routes, http::Request::from_parts(head, Body::new(body))).await
-                }
-            }
+            access::grpc::serve(login, request, route).await.unwrap_or_else(Status::into_http)
         })
     }
 }
@@ -264,54 +186,46 @@ fn is_grpc(headers: &http::HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-fn spawn_call(
+/// Sends the response of `call` from a new task, which drops `held` afterwards.
+pub(super) fn spawn_call(
     call: impl Future<Output = http::Response<OutgoingBody>> + Send + 'static,
     respond: SendResponse<Bytes>,
     held: impl Send + 'static,
 ) {
     spawn(Scope::Isolated, async move {
         // Fails only if the client has cancelled or disconnected.
-        let _ = answer(call, respond).await;
+        let _ = answer(std::pin::pin!(call), respond).await;
         drop(held);
     });
 }
 
-/// Serves a call on the general path, within the caller's deadline.
-pub(crate) async fn general_path(
-    mut rest: Routes,
-    mut request: http::Request<Body>,
-) -> http::Response<OutgoingBody> {
-    let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
-    let is_etcd = !request.uri().path().starts_with("/atoll.");
+/// Passes a call to its service, within the caller's deadline.
+async fn route(mut rest: Routes, mut request: http::Request<Body>) -> http::Response<OutgoingBody> {
+    let timeout = enforced_timeout(request.uri().path(), request.headers());
+    let is_etcd = !is_own_api(request.uri().path());
     let slot = ResponseSlot::default();
     request.extensions_mut().insert(slot.clone());
     // Routes are always ready.
-    let answered = rest.call(request);
-    let answered = match timeout {
-        None => answered.await,
-        Some(timeout) => match tokio::time::timeout(timeout, answered).await {
-            Ok(answered) => answered,
-            Err(_) => Ok(Status::deadline_exceeded("context deadline exceeded").into_http()),
-        },
-    };
-    let Ok(mut response) = answered;
+    let answered = std::pin::pin!(rest.call(request).map_err(|never| match never {}));
+    let mut response = within(timeout, answered).await.unwrap_or_else(Status::into_http);
     if let Some(chunks) = slot.take() {
         *response.body_mut() = Body::new(ChunkedBody::new(chunks));
     }
-    let response = if is_etcd { with_decode_error(response) } else { response };
-    response.map(OutgoingBody::Other)
+    let status = Status::from_header_map(response.headers());
+    match status.filter(|_| is_etcd).as_ref().and_then(etcd_decode_error) {
+        Some(status) => status.into_http(),
+        None => response.map(OutgoingBody::Other),
+    }
 }
 
 /// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It
 /// reports one that is malformed or nested too deeply as `Internal`.
-fn with_decode_error(response: http::Response<Body>) -> http::Response<Body> {
-    match Status::from_header_map(response.headers()) {
-        Some(status) if status.message().contains("message length too large") => {
-            Status::resource_exhausted(status.message()).into_http()
+pub(super) fn etcd_decode_error(status: &Status) -> Option<Status> {
+    match status.message() {
+        text if text.contains("message length too large") => Some(Status::resource_exhausted(text)),
+        text if text.starts_with("failed to decode Protobuf") => {
+            Some(Status::invalid_argument(text))
         }
-        Some(status) if status.message().starts_with("failed to decode Protobuf") => {
-            Status::invalid_argument(status.message()).into_http()
-        }
-        _ => response,
+        _ => None,
     }
 }

@@ -3,7 +3,7 @@
 //! If the client cancels the call or disconnects, the call's future is dropped.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -15,28 +15,22 @@ use tonic::codegen::http;
 use super::response::OutgoingBody;
 
 /// A request with its response handle.
-pub struct IncomingCall {
-    /// The path and the headers.
-    pub head: http::request::Parts,
-    /// The request's body.
-    pub body: IncomingBody,
-    /// Sends the response.
-    pub respond: SendResponse<Bytes>,
+pub(super) struct IncomingCall {
+    pub(super) head: http::request::Parts,
+    pub(super) body: IncomingBody,
+    pub(super) respond: SendResponse<Bytes>,
 }
 
 /// Runs a call and sends its response.
 pub(super) async fn answer(
-    call: impl Future<Output = http::Response<OutgoingBody>>,
+    mut call: impl Future<Output = http::Response<OutgoingBody>> + Unpin,
     mut respond: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
-    let response = {
-        let mut call = pin!(call);
-        poll_fn(|cx| match call.as_mut().poll(cx) {
-            Poll::Ready(response) => Poll::Ready(Ok(response)),
-            Poll::Pending => respond.poll_reset(cx).map(|reset| Err(gone(reset))),
-        })
-        .await?
-    };
+    let response = poll_fn(|cx| match Pin::new(&mut call).poll(cx) {
+        Poll::Ready(response) => Poll::Ready(Ok(response)),
+        Poll::Pending => respond.poll_reset(cx).map(|reset| Err(gone(reset))),
+    })
+    .await?;
     let (head, body) = response.into_parts();
     let head = http::Response::from_parts(head, ());
     match body {
@@ -107,19 +101,8 @@ async fn send_capacity(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> 
     .await
 }
 
-/// A request body, with the chunk that was already read.
-pub struct IncomingBody {
-    /// The chunk that was already read.
-    pub first: Option<Bytes>,
-    /// The rest of the body.
-    pub rest: RecvStream,
-}
-
-impl From<RecvStream> for IncomingBody {
-    fn from(rest: RecvStream) -> Self {
-        Self { first: None, rest }
-    }
-}
+/// The body of a request.
+pub(super) struct IncomingBody(pub(super) RecvStream);
 
 impl HttpBody for IncomingBody {
     type Data = Bytes;
@@ -129,12 +112,9 @@ impl HttpBody for IncomingBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        if let Some(first) = self.first.take() {
-            return Poll::Ready(Some(Ok(Frame::data(first))));
-        }
-        match ready!(self.rest.poll_data(cx)) {
+        match ready!(self.0.poll_data(cx)) {
             Some(Ok(data)) => {
-                let _ = self.rest.flow_control().release_capacity(data.len());
+                let _ = self.0.flow_control().release_capacity(data.len());
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             // These resets end the stream normally.
@@ -142,7 +122,7 @@ impl HttpBody for IncomingBody {
                 Some(Reason::NO_ERROR | Reason::CANCEL) => Poll::Ready(None),
                 _ => Poll::Ready(Some(Err(error))),
             },
-            None => match ready!(self.rest.poll_trailers(cx)) {
+            None => match ready!(self.0.poll_trailers(cx)) {
                 Ok(Some(trailers)) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
                 Ok(None) => Poll::Ready(None),
                 Err(error) => Poll::Ready(Some(Err(error))),
@@ -151,7 +131,7 @@ impl HttpBody for IncomingBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_none() && self.rest.is_end_stream()
+        self.0.is_end_stream()
     }
 }
 
@@ -206,7 +186,7 @@ pub(super) mod tests {
             let (request, respond) = http.accept().await.unwrap().unwrap();
             spawn(Scope::Isolated, async move { while http.accept().await.is_some() {} });
             let (head, body) = request.into_parts();
-            IncomingCall { head, body: body.into(), respond }
+            IncomingCall { head, body: IncomingBody(body), respond }
         });
         let (mut sender, connection): (SendRequest<Bytes>, _) =
             h2::client::handshake(far).await.unwrap();
@@ -220,9 +200,8 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn partly_read_body_is_replayed_whole() {
+    async fn body_is_read_across_empty_frames() {
         let (_response, mut incoming) = incoming(&[b"one", b"", b"two"]).await;
-        incoming.body.first = Some(Bytes::from_static(b"zero "));
         let mut all = Vec::new();
         let read = async {
             while let Some(frame) = poll_fn(|cx| Pin::new(&mut incoming.body).poll_frame(cx)).await
@@ -231,7 +210,7 @@ pub(super) mod tests {
             }
         };
         tokio::time::timeout(LONG, read).await.unwrap();
-        assert_eq!(all, b"zero onetwo");
+        assert_eq!(all, b"onetwo");
         assert!(incoming.body.is_end_stream());
     }
 
@@ -273,7 +252,7 @@ pub(super) mod tests {
             let _under = under;
             pending().await
         };
-        let answering = spawn(Scope::Isolated, answer(call, incoming.respond));
+        let answering = spawn(Scope::Isolated, answer(Box::pin(call), incoming.respond));
         drop(response);
         tokio::time::timeout(LONG, is_gone).await.expect("the call was dropped").unwrap();
         assert!(answering.await.unwrap().is_err());

@@ -1,5 +1,8 @@
 //! A complete node: listeners, driver and gateways.
 
+#[cfg(test)]
+mod tests;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use crate::response_chunks::{Encode, ResponseSlot};
+use crate::response_chunks::{Encode, ResponseSlot, only_chunk};
 
 /// The methods of a service, and the limits of their messages.
 #[derive(Clone)]
@@ -35,6 +35,15 @@ pub struct GrpcService {
     name: &'static str,
     /// Each method under its path. The router clones the service for every call.
     methods: Arc<Vec<(String, Arc<Method>)>>,
+    /// The handlers of those that take one message and return one.
+    unary: Arc<Vec<(String, Arc<UnaryHandler>)>>,
+    limits: MessageLimits,
+}
+
+/// A method that takes one message and returns one, for a caller that does not use tonic's framing.
+pub struct UnaryMethod {
+    path: String,
+    handler: Arc<UnaryHandler>,
     limits: MessageLimits,
 }
 
@@ -51,8 +60,43 @@ type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
 /// A method that takes one message, which is not yet decoded.
 type UntypedMethod = dyn Fn(Request<Bytes>) -> UntypedFuture + Send + Sync;
 type UntypedFuture = BoxFuture<Response<BoxStream<Box<dyn Encode>>>, Status>;
+type UnaryHandler = dyn Fn(Request<Bytes>) -> UnaryFuture + Send + Sync;
+type UnaryFuture = BoxFuture<Response<Box<dyn Encode>>, Status>;
+
+impl UnaryMethod {
+    /// The path, such as `/atoll.v1.Kv/Get`.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Whether a request is within the limit that was set for the service.
+    #[must_use]
+    pub fn accepts(&self, message: &[u8]) -> bool {
+        self.limits.request_bytes_max.is_none_or(|limit| message.len() <= limit)
+    }
+
+    /// Runs the handler on an encoded message. Returns its response with gRPC's prefix.
+    pub fn call(
+        &self,
+        request: Request<Bytes>,
+    ) -> impl Future<Output = Result<Response<Bytes>, Status>> {
+        let handled = (self.handler)(request);
+        async move {
+            let response = handled.await?;
+            let chunk = only_chunk(&**response.get_ref(), self.limits.response_bytes_max)?;
+            Ok(response.map(|_| chunk))
+        }
+    }
+}
 
 impl GrpcService {
+    /// The methods that take one message and return one.
+    pub fn unary_methods(&self) -> impl Iterator<Item = UnaryMethod> {
+        let limits = self.limits;
+        self.unary.iter().cloned().map(move |(path, handler)| UnaryMethod { path, handler, limits })
+    }
+
     /// Refuses a request message that is larger than `bytes`.
     #[must_use]
     pub fn request_bytes_max(mut self, bytes: usize) -> Self {
@@ -75,7 +119,12 @@ impl GrpcService {
     }
 
     pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, methods: Arc::default(), limits: MessageLimits::default() }
+        Self {
+            name,
+            methods: Arc::default(),
+            unary: Arc::default(),
+            limits: MessageLimits::default(),
+        }
     }
 
     /// Adds a method that takes one message and returns one.
@@ -92,15 +141,15 @@ impl GrpcService {
         F: Future<Output = Result<Response<Out>, Status>> + Send + 'static,
     {
         let server = server.clone();
-        let method = move |request| -> UntypedFuture {
+        let handler = move |request| -> UnaryFuture {
             let server = server.clone();
             Box::pin(async move {
-                let (metadata, message, extensions) =
-                    handle(server, decode(request)?).await?.into_parts();
-                Ok(Response::from_parts(metadata, only(Box::new(message)), extensions))
+                Ok(handle(server, decode(request)?)
+                    .await?
+                    .map(|it| Box::new(it) as Box<dyn Encode>))
             })
         };
-        self.with_untyped(name, Arc::new(method))
+        self.with_unary(name, Arc::new(handler))
     }
 
     /// Adds a method that takes one message and returns a stream.
@@ -155,6 +204,15 @@ impl GrpcService {
     }
 
     /// On the wire, a single response is a stream of one message.
+    fn with_unary(mut self, name: &str, handler: Arc<UnaryHandler>) -> Self {
+        Arc::make_mut(&mut self.unary).push((format!("/{}/{name}", self.name), handler.clone()));
+        let method = move |request| -> UntypedFuture {
+            let handled = handler(request);
+            Box::pin(async move { Ok(handled.await?.map(only)) })
+        };
+        self.with_untyped(name, Arc::new(method))
+    }
+
     fn with_untyped(self, name: &str, untyped: Arc<UntypedMethod>) -> Self {
         let method = move |request, limits: MessageLimits| -> HttpFuture {
             let untyped = untyped.clone();
@@ -268,6 +326,9 @@ impl Decoder for UntypedCodec {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+        /// A slice would keep tonic's buffer of 8 KiB for as long as the call waits.
+        const COPIED_BYTES_MAX: usize = 4 << 10;
+        let message = buffer.copy_to_bytes(buffer.remaining());
+        Ok(Some(if message.len() > COPIED_BYTES_MAX { message } else { message.to_vec().into() }))
     }
 }

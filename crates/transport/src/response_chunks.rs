@@ -24,7 +24,7 @@ pub struct ResponseSlot(Arc<Mutex<Option<ResponseChunks>>>);
 /// The responses of a call.
 pub struct ResponseChunks {
     messages: Responses,
-    message_bytes_max: usize,
+    message_bytes_max: Option<usize>,
     end: Option<Status>,
 }
 
@@ -44,8 +44,7 @@ impl ResponseSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    pub(crate) fn fill(&self, messages: Responses, bytes_max: Option<usize>) {
-        let message_bytes_max = bytes_max.unwrap_or(usize::MAX).min(u32::MAX as usize);
+    pub(crate) fn fill(&self, messages: Responses, message_bytes_max: Option<usize>) {
         let chunks = ResponseChunks { messages, message_bytes_max, end: None };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(chunks);
     }
@@ -59,7 +58,7 @@ impl ResponseChunks {
         while self.end.is_none() && bytes < CHUNK_BYTES {
             let Poll::Ready(next) = self.messages.as_mut().poll_next(cx) else { break };
             let next = next.unwrap_or_else(|| Err(Status::ok("")));
-            match next.and_then(|message| Ok((self.length_of(&*message)?, message))) {
+            match next.and_then(|it| Ok((length_of(&*it, self.message_bytes_max)?, it))) {
                 Ok((length, message)) => {
                     bytes += PREFIX_BYTES + length;
                     ready.push((length, message));
@@ -72,24 +71,36 @@ impl ResponseChunks {
         }
         let mut chunk = Vec::with_capacity(bytes);
         for (length, message) in ready {
-            chunk.put_u8(0);
-            chunk.put_u32(length as u32);
-            message.append_to(&mut chunk);
+            append_with_prefix(&*message, length, &mut chunk);
         }
         Poll::Ready(Ok(chunk.into()))
     }
+}
 
-    fn length_of(&self, message: &dyn Encode) -> Result<usize, Status> {
-        let length = message.length();
-        if length <= self.message_bytes_max {
-            return Ok(length);
-        }
-        // Clients know tonic's text.
-        Err(Status::out_of_range(format!(
-            "Error, encoded message length too large: found {length} bytes, the limit is: {} bytes",
-            self.message_bytes_max
-        )))
+/// Encodes the only response of a call.
+pub(crate) fn only_chunk(message: &dyn Encode, bytes_max: Option<usize>) -> Result<Bytes, Status> {
+    let length = length_of(message, bytes_max)?;
+    let mut chunk = Vec::with_capacity(PREFIX_BYTES + length);
+    append_with_prefix(message, length, &mut chunk);
+    Ok(chunk.into())
+}
+
+fn append_with_prefix(message: &dyn Encode, length: usize, chunk: &mut Vec<u8>) {
+    chunk.put_u8(0);
+    chunk.put_u32(length as u32);
+    message.append_to(chunk);
+}
+
+fn length_of(message: &dyn Encode, bytes_max: Option<usize>) -> Result<usize, Status> {
+    let (length, limit) =
+        (message.length(), bytes_max.unwrap_or(usize::MAX).min(u32::MAX as usize));
+    if length <= limit {
+        return Ok(length);
     }
+    // Clients know tonic's text.
+    Err(Status::out_of_range(format!(
+        "Error, encoded message length too large: found {length} bytes, the limit is: {limit} bytes"
+    )))
 }
 
 impl<M: Message> Encode for M {

@@ -7,6 +7,7 @@ use atoll_cluster::auth::{AuthMode, Check, Rights};
 use atoll_runtime::diagnostics::{Requester, Resource, ShareGuard, weight_of_key_bytes};
 use atoll_transport::link::PEER_ADDRESS_METADATA;
 use atoll_transport::status::to_status;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use bytes::Bytes;
 use hyper::body::Frame;
@@ -94,8 +95,7 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     if matches!(need, Need::Message(_)) {
         (message, body) = peek(body, login.access().message_bytes_max).await?;
     }
-    let etcd_keyspace = head.headers.get(KEYSPACE_METADATA).cloned();
-    let call = Checked { login, uri: head.uri.clone(), etcd_keyspace, need, message };
+    let call = Checked::new(login, &head, need, message);
     let length = method.map_or(Length::Short, |method| method.length);
     if is_unary {
         call.check().await?;
@@ -117,6 +117,16 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     Ok(response.map(|body| OutgoingBody::Other(Body::new(Revocable::new(body, trailers)))))
 }
 
+/// Checks a short unary call whose message has been read.
+pub(crate) async fn check_unary(
+    login: &Login,
+    head: &Parts,
+    need: Need,
+    message: &Bytes,
+) -> Result<(), Status> {
+    Checked::new(login.clone(), head, need, message.clone()).check().await
+}
+
 /// Delays a call on a node that has just started (ACCESS-4).
 async fn await_confirmation(login: &Login, path: &str, mut body: Body) -> Result<Body, Status> {
     let refused = |failure| status(login, path, &failure);
@@ -133,6 +143,11 @@ async fn await_confirmation(login: &Login, path: &str, mut body: Body) -> Result
 }
 
 impl Checked {
+    fn new(login: Login, head: &Parts, need: Need, message: Bytes) -> Self {
+        let etcd_keyspace = head.headers.get(KEYSPACE_METADATA).cloned();
+        Self { login, uri: head.uri.clone(), etcd_keyspace, need, message }
+    }
+
     async fn check(&self) -> Result<(), Status> {
         let (login, path) = (&self.login, self.uri.path());
         let refused = |failure| status(login, path, &failure);

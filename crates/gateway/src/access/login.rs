@@ -14,7 +14,7 @@ use atoll_runtime::mutex::lock;
 use atoll_state_machine::KeyEnd;
 use atoll_state_machine::refusal::Refusal;
 use atoll_transport::TlsIdentity;
-use atoll_transport::link::NODE_CLAIM;
+use atoll_transport::link::{MEMBER_METADATA, NODE_CLAIM};
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -25,6 +25,7 @@ use super::{Access, Stage};
 use crate::silence_limits::SilenceLimits;
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
+static MEMBER: HeaderName = HeaderName::from_static(MEMBER_METADATA);
 static OBSERVED: Rights = Rights::of_level(Level::Observed);
 const LOG_IN: &str = "call refused: log in (--user) or give a certificate (--tls-dir)";
 /// How long a call waits for a starting node to learn the users.
@@ -128,30 +129,18 @@ impl Remote {
         Login { remote: self.clone(), token: token_in(headers).cloned() }
     }
 
-    /// Returns whether unary calls need no check.
-    pub(crate) fn is_unrestricted(&self) -> bool {
-        self.access.stage() == Stage::Confirmed
-            && !self.lacks_certificate()
-            && self.access.mode() == AuthMode::Off
+    /// Returns whether users are enabled, if the message of a call with these headers may be read
+    /// without a wait or another check. Logs nothing.
+    pub(crate) fn admits_at_once(&self, headers: &HeaderMap) -> Option<bool> {
+        if self.access.stage() < Stage::Confirmed || headers.contains_key(&MEMBER) {
+            return None;
+        }
+        Some(self.caller(token_in(headers)).ok()?.mode != AuthMode::Off)
     }
 
     /// Returns whether the caller is refused unless it logs in.
     fn lacks_certificate(&self) -> bool {
         self.identity == TlsIdentity::Anonymous && !self.access.tls_allow_anonymous
-    }
-
-    /// Returns the sender of a read of etcd's default keyspace, if it is allowed. Logs nothing.
-    pub fn reader(
-        &self,
-        headers: &HeaderMap,
-        start: &[u8],
-        end: &KeyEnd,
-    ) -> Option<Arc<Requester>> {
-        if self.access.stage() < Stage::Confirmed {
-            return None;
-        }
-        let (keyspace, caller) = (&self.access.etcd_keyspace, self.caller(token_in(headers)).ok()?);
-        caller.rights.allows(Action::Read, keyspace, start, end).then(|| caller.requester.clone())
     }
 
     fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<CallerRights>, Failure> {

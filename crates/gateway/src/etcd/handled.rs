@@ -46,7 +46,7 @@ impl HandledCalls {
     }
 
     /// Counts a call that has ended.
-    pub fn count(&self, path: &str, code: Code) {
+    pub(crate) fn count(&self, path: &str, code: Code) {
         if let Some(method) = position(path) {
             self.0[method][code as usize].fetch_add(1, Relaxed);
         }

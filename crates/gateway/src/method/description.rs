@@ -11,6 +11,9 @@ pub struct Method {
     pub(crate) length: Length,
     /// Whether its calls appear in the slow log, in metrics and in traces.
     pub(crate) is_recorded: bool,
+    /// Whether its calls take the batched path. Only for a short unary method whose handler needs
+    /// no `Login` while users are disabled.
+    pub(crate) is_batched: bool,
 }
 
 /// Who may call a method.
@@ -61,7 +64,11 @@ pub(crate) enum Length {
 
 impl Method {
     pub(super) fn new(rule: Rule) -> Self {
-        Self { rule, length: Length::Short, is_recorded: true }
+        Self { rule, length: Length::Short, is_recorded: true, is_batched: false }
+    }
+
+    pub(super) fn batched(self) -> Self {
+        Self { is_batched: true, ..self }
     }
 
     pub(super) fn lasting(self, length: Length) -> Self {

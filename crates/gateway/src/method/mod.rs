@@ -10,3 +10,8 @@ mod table;
 pub(crate) use self::description::{CheckInput, Length, Method, Need, Rule};
 pub use self::table::describe;
 pub(crate) use self::table::{ROOT, manages_users};
+
+/// Whether a path belongs to Atoll's own gRPC services.
+pub(crate) fn is_own_api(path: &str) -> bool {
+    path.starts_with("/atoll.")
+}

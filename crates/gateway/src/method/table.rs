@@ -52,7 +52,7 @@ pub fn describe(path: &str) -> Option<Method> {
     Some(match (service, method) {
         ("etcdserverpb.KV", "RangeStream") => stream(etcd_kv("Range")?),
         ("etcdserverpb.KV", "Compact") => unary(etcd_kv(method)?).lasting(Long),
-        ("etcdserverpb.KV", _) => unary(etcd_kv(method)?),
+        ("etcdserverpb.KV", _) => unary(etcd_kv(method)?).batched(),
         ("etcdserverpb.Lease", _) => etcd_lease(method)?,
         ("etcdserverpb.Auth", _) => etcd_auth(method)?.lasting(Long),
         ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance", _) => {
@@ -63,6 +63,9 @@ pub fn describe(path: &str) -> Option<Method> {
         ("etcdserverpb.Watch", "Watch") => stream(USER).lasting(Follows),
         ("atoll.v1.Session", "Open") => Method::new(Rule::Session),
         ("atoll.v1.Auth", "Login") => Method::new(Rule::Login).lasting(Long),
+        ("atoll.v1.Kv", "Get" | "Range" | "Put" | "Delete" | "Increment" | "Txn") => {
+            kv(method)?.batched()
+        }
         ("atoll.v1.Kv", _) => kv(method)?,
         ("atoll.v1.Coordination", _) => coordination(method)?,
         ("atoll.v1.Snapshots", _) => snapshots(method)?,
@@ -297,7 +300,9 @@ fn etcd_concurrency(method: &str) -> Option<Method> {
     Some(match method {
         "Lock" => unary(message!(|call, m: lock::LockRequest| call.etcd_enqueue(&m.name, m.lease)))
             .lasting(Waits),
-        "Unlock" => unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))),
+        "Unlock" => {
+            unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))).batched()
+        }
         "Campaign" => unary(message!(
             |call, m: election::CampaignRequest| call.etcd_enqueue(&m.name, m.lease)
         ))

@@ -114,3 +114,17 @@ fn leader_awaits_its_log_only_once_a_follower_has_acknowledged() {
     cluster.round();
     assert_eq!(cluster.take_answers().len(), 1);
 }
+
+#[test]
+fn turns_of_a_lone_request_allocate_little() {
+    let mut scene = Scene::new();
+    let counts = [put, get].map(|body| {
+        let count = |_| {
+            scene.cluster.allocations = 0;
+            assert!(scene.request(body()));
+            scene.cluster.allocations
+        };
+        (0..10).map(count).skip(3).min().unwrap()
+    });
+    assert!(counts[0] <= 96 && counts[1] <= 10, "a put and a get on three nodes: {counts:?}");
+}

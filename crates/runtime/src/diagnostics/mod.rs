@@ -5,7 +5,7 @@
 //! that have nothing to report are only counted, by [`KeyCallCounter`].
 //!
 //! ```text
-//!   sessions, batched reads ───────────────────────┐             ┌─> clients (rates, leases)
+//!   sessions ──────────────────────────────────────┐             ┌─> clients (rates, leases)
 //!                                                  ├─> Record ───┼─> latency, hot_keys
 //!   gRPC, etcd, NATS, console ─> observed_call ────┘             └─> slow_log, traces
 //!                                (sees what the internal client sends)

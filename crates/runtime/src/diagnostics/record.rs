@@ -98,12 +98,6 @@ impl Work {
 }
 
 impl Record {
-    /// The sender of the request.
-    #[must_use]
-    pub fn requester(&self) -> &Arc<Requester> {
-        &self.requester
-    }
-
     /// Starts the record of a request.
     pub fn new(requester: Arc<Requester>, call: RequestKind, began: Instant) -> Self {
         Self { requester, call, began, traceparent: None, work: Work::default(), on_response: None }
@@ -121,7 +115,7 @@ impl Record {
     }
 
     /// Notes the one request to a shard that the caller submits itself.
-    pub fn sending(mut self, shard: ShardId, body: &RequestBody) -> Self {
+    fn sending(mut self, shard: ShardId, body: &RequestBody) -> Self {
         self.work.on_request(shard, body);
         self.on_response = on_request(&self.requester, shard, body);
         self
@@ -134,11 +128,6 @@ impl Record {
             self.traceparent = header.map(|it| String::from_utf8_lossy(it).into());
         }
         self
-    }
-
-    /// When the node began to serve the request.
-    pub fn began(&self) -> Instant {
-        self.began
     }
 
     /// Notes the response to the request that it is `sending`.

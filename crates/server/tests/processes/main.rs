@@ -16,6 +16,7 @@ mod auth;
 mod backup;
 mod backup_schedules;
 mod balance;
+mod batched_calls;
 mod busy_backups;
 mod cache;
 mod catalog_writes;

@@ -18,6 +18,7 @@ use atoll_gateway_etcd::Etcd;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::job::results_folder;
+use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::stub::v1 as stub;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
@@ -77,13 +78,11 @@ pub(super) fn serve(
     let site = atoll_gateway_etcd::http::routes(ctx.clone(), monitoring);
     let clients = ctx.health.clients.clone();
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
-    let mut routes = Routes::new(health);
-    add_atoll_services(&atoll, config.message_bytes_max, &mut routes);
-    etcd.add_to(&mut routes);
-    let router = routes.into_axum_router().merge(reflection::routes()).merge(site);
+    let mut services = etcd.services();
+    services.extend(atoll_services(&atoll, config.message_bytes_max));
+    let router = Routes::new(health).into_axum_router().merge(reflection::routes()).merge(site);
     let routes = router.fallback(atoll_gateway_etcd::http::not_found).into();
-    let service =
-        Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
+    let service = Service::new(services, routes, flight, handled, access, etcd.json_bytes_max());
     let service = Arc::new(service);
     peer_port.open(&service);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
@@ -91,8 +90,8 @@ pub(super) fn serve(
     atoll_gateway::serving::serve(limits, incoming, service, stop)
 }
 
-fn add_atoll_services(atoll: &Arc<Services>, bytes_max: usize, routes: &mut Routes) {
-    for service in [
+fn atoll_services(atoll: &Arc<Services>, bytes_max: usize) -> Vec<GrpcService> {
+    let limited = [
         stub::session_server::service(atoll.clone()).response_bytes_max(bytes_max),
         stub::kv_server::service(atoll.clone()).response_bytes_max(bytes_max),
         stub::coordination_server::service(atoll.clone()).response_bytes_max(bytes_max),
@@ -102,10 +101,9 @@ fn add_atoll_services(atoll: &Arc<Services>, bytes_max: usize, routes: &mut Rout
         stub::auth_server::service(atoll.clone()),
         stub::admin_server::service(atoll.clone()),
         stub::jobs_server::service(atoll.clone()),
-    ] {
-        service.request_bytes_max(bytes_max).add_to(routes);
-    }
-    stub::diagnostics_server::service(atoll.clone()).add_to(routes);
+    ];
+    let limited = limited.into_iter().map(|service| service.request_bytes_max(bytes_max));
+    limited.chain([stub::diagnostics_server::service(atoll.clone())]).collect()
 }
 
 fn wire_limits(config: &NodeConfig) -> WireLimits {

@@ -90,6 +90,8 @@ pub struct Cluster {
     pub clock_ahead_ms: u64,
     /// How far the true time may be from the clocks.
     pub time_dispute: TimeDispute,
+    /// The allocations of all turns so far.
+    pub allocations: u64,
     /// Nodes are told no later format than this.
     pub format_max: ClusterFormat,
 }
@@ -119,6 +121,7 @@ impl Cluster {
             newest: Catalog::new(),
             clock_ahead_ms: 0,
             time_dispute: TimeDispute::default(),
+            allocations: 0,
             format_max: ClusterFormat::NEWEST,
         };
         for id in &bootstrap_replicas {
@@ -237,7 +240,8 @@ impl Cluster {
             let wall = Timestamp(self.now.0 / 1_000_000 + self.clock_ahead_ms);
             let mut clock = ClockReading::from(wall);
             clock.dispute = self.time_dispute;
-            node.lane.turn(self.now, clock, &mut node.inputs, &mut output);
+            let turn = || node.lane.turn(self.now, clock, &mut node.inputs, &mut output);
+            self.allocations += allocation_counter::measure(turn).count_total;
             if node.damaged_shards.after_turn(&mut node.lane, &mut output).is_some() {
                 node.rebuild_at.get_or_insert(self.now);
             }

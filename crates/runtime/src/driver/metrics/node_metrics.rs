@@ -57,6 +57,8 @@ pub struct Metrics {
     pub(crate) responses: Counter,
     /// Calls of `Kv.Transact`.
     pub transactions: Counter,
+    /// gRPC calls that have left the batched path, by reason.
+    pub unbatched_calls: Family<[(&'static str, &'static str); 1], Counter>,
     /// Peer messages dropped at a full lane queue.
     pub(crate) peer_dropped: Counter,
     /// Open sessions and in-process callers.
@@ -129,6 +131,7 @@ impl Metrics {
             rate_quota_refusals: refusals_by("rate"),
             responses: add(r, "responses", "Responses sent"),
             transactions: add(r, "transactions_coordinated", "Calls of Kv.Transact"),
+            unbatched_calls: add(r, "unbatched_calls", "gRPC calls that left the batched path"),
             peer_dropped: add(r, "peer_dropped", "Peer messages dropped at a full lane queue"),
             callers: add(r, "callers", "Open sessions and in-process callers"),
             leader_replicas: add(r, "leader_replicas", "Shards led by this node"),

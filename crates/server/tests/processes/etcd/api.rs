@@ -347,7 +347,7 @@ async fn lock_waiter_does_not_delay_shutdown() {
     assert_eq!(cluster.node(1).exit_code(SOON).await, 0);
 }
 
-/// The fast path and the general path return the same responses and errors.
+/// The batched path and the general path return the same responses and errors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_and_large_requests_are_answered_alike() {
     let (cluster, stores) = stores(1).await;
