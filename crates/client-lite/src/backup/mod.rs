@@ -11,6 +11,7 @@
 //! # }
 //! ```
 
+mod buckets;
 mod changes;
 mod compat;
 mod create;

@@ -14,6 +14,7 @@ use atoll_base::Feature;
 use atoll_cluster::catalog::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
+use super::buckets::Buckets;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
 use super::{fencing, leaderless, regions, settings};
@@ -394,9 +395,11 @@ async fn load_streams(
     files: &[DataFile],
     loader: &Loader,
 ) -> Result<(), BackupError> {
+    let mut buckets = Buckets::default();
     for file in files {
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
-        while let Some(block) = blocking(|| blocks.next_block())? {
+        while let Some(mut block) = blocking(|| blocks.next_block())? {
+            buckets.continue_at(loader.revision(), &mut block);
             loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;
         }

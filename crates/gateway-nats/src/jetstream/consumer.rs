@@ -94,7 +94,12 @@ impl Consumer {
                 end = next.seen.next;
             }
         }
-        Ok(count + end.saturating_sub(from))
+        let mut rest = end.saturating_sub(from);
+        if rest > u32::MAX.into() {
+            // A restored bucket has skipped most of these offsets.
+            rest = rest.min(self.stream.describe().await?.messages);
+        }
+        Ok(count + rest)
     }
 
     /// Creates it, or replaces the options of this version.

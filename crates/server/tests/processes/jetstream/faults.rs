@@ -170,3 +170,32 @@ async fn other_nodes_publish_the_advisories_for_the_deliveries_of_a_killed_one()
     .await;
     assert_eq!(nats.must("STREAM.INFO.DEAD", Value::Null).await["state"]["messages"], 301);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_bucket_uses_no_revision_again() {
+    let mut nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("KV_b", json!({ "max_msgs_per_subject": 1 })).await;
+    nats.store("KV_b.untouched", "", "old").await;
+    let expecting = |seq: u64| format!("Nats-Expected-Last-Subject-Sequence: {seq}");
+    // The second backup has the gap that the first restore has left.
+    for round in ["first", "second"] {
+        let saved = nats.store("KV_b.key", "", "saved").await["seq"].as_u64().unwrap();
+        let path = nodes.cluster.folder().join(round).display().to_string();
+        done(&nodes.cluster, &["backup", "create", &path]).await;
+        let lost = nats.store("KV_b.key", "", "lost").await["seq"].as_u64().unwrap();
+        done(&nodes.cluster, &["backup", "restore", &path, "--replace"]).await;
+
+        let watcher = format!("KV_b.{round}");
+        let resume = json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": lost + 1 });
+        let new = nats.store("KV_b.key", &expecting(saved), "new").await;
+        assert!(new["seq"].as_u64() > Some(lost), "{new}");
+        let stale = nats.store("KV_b.key", &expecting(lost), "stale").await;
+        assert_eq!(stale["error"]["err_code"], 10071);
+        nats.add_consumer(&watcher, resume).await;
+        assert_eq!(bodies(&nats.pull(&watcher, json!({})).await), ["new"]);
+    }
+    assert_eq!(nats.add_consumer("KV_b.all", json!({})).await["num_pending"], 2);
+    assert_eq!(bodies(&nats.pull("KV_b.all", json!({ "batch": 2 })).await), ["old", "new"]);
+    nodes.cluster.check_sound();
+}
