@@ -51,6 +51,13 @@ impl StreamTable {
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
+        if let Some(stream) = self.streams.get_mut(name).filter(|it| it.keeps_all(step))
+            && let Some(extended) = &mut stream.extended
+        {
+            // No message is due any more, so the leader proposes no further cleanup either.
+            extended.next_to_age = None;
+            extended.next_to_expire = None;
+        }
         // What the markers add must not reach the budget of the next entry, which a restart resets.
         let (before, handled) = (*budget, self.handled);
         while *budget > 0

@@ -3,7 +3,7 @@
 
 use atoll_api::pull_op::{Extras, Keep, PullOp, filters_overlap};
 use atoll_api::{StreamOp, StreamOptions};
-use atoll_base::Code;
+use atoll_base::{Code, Feature};
 use bytes::Bytes;
 
 use crate::kv::{Stop, check_size, refuse};
@@ -15,6 +15,12 @@ use crate::stream::table::{text, updated};
 const COMPARED_BYTES_MAX: u64 = 32 << 20;
 
 impl StreamState {
+    /// Whether neither time nor consumers remove messages, because the stream is sealed.
+    pub(crate) fn keeps_all(&self, step: &Step<'_, '_>) -> bool {
+        step.counters.rules.has(Feature::StreamProtection)
+            && self.extras().is_some_and(|it| it.is_sealed)
+    }
+
     /// Refuses a command that would remove protected messages, end their protection, or give the
     /// messages of a work queue to two consumers.
     pub(crate) fn check_protection(&self, op: &StreamOp, step: &Step<'_, '_>) -> Result<(), Stop> {

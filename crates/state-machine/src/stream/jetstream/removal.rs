@@ -142,6 +142,9 @@ impl StreamState {
 
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
     fn is_unwanted(&self, message: &Found, step: &Step<'_, '_>) -> bool {
+        if self.keeps_all(step) {
+            return false;
+        }
         let count_step = || {
             atoll_base::work::add(1);
             step.charge(INDEX_STEP_BYTES);

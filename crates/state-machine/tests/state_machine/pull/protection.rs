@@ -1,7 +1,7 @@
 //! The shard itself keeps the rules that protect a stream's messages.
 
 use atoll_base::Code;
-use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start};
+use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start, Verdict};
 use atoll_state_machine::{HistoryOp, Op, Reply, StreamOp, StreamOptions, StreamUpdate};
 
 use super::shard::{STREAM, Shard, message};
@@ -83,5 +83,25 @@ fn ttl_of_a_message_holds_in_a_publish_of_atolls_own_api() {
             shard.advance(3000);
             assert_eq!(shard.messages().len(), count, "{extras:?}");
         }
+    }
+}
+
+#[test]
+fn sealed_stream_loses_no_message_through_its_consumers() {
+    for keep in [Keep::UntilAcked, Keep::WhileWanted] {
+        let options = StreamOptions::default();
+        let mut shard = Shard::new(options, Extras { keep, ..Extras::default() });
+        shard.run(Op::History(HistoryOp::UseFormat6Rules));
+        let consumer = PullOptions { wait_ms: vec![1], ..PullOptions::default() };
+        shard.put("c", consumer, Start::Offset(0)).unwrap();
+        shard.publish(vec![message("a"); 3]);
+        let extras = Extras { keep, is_sealed: true, ..Extras::default() };
+        shard.pull(PullOp::Configure { options, extras, creates: false }).unwrap();
+        assert_eq!(shard.fetch("c", 2), [1, 2]);
+        shard.settle("c", &[(1, Verdict::Ack), (2, Verdict::Term)]);
+        shard.advance(10);
+        assert_eq!(shard.fetch("c", 9), [3]);
+        shard.run(Op::Stream(StreamOp::DeleteConsumer { stream: STREAM, consumer: "c".into() }));
+        assert_eq!(shard.messages().len(), 3, "{keep:?}");
     }
 }

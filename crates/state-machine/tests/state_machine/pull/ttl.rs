@@ -3,7 +3,7 @@
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{ClusterFormat, Code};
 use atoll_state_machine::pull_op::{Conditional, Extras, PullOp, Rejected};
-use atoll_state_machine::{NewMessage, Op, Reply, StreamOp, StreamOptions};
+use atoll_state_machine::{HistoryOp, NewMessage, Op, Reply, StreamOp, StreamOptions};
 
 use super::shard::{STREAM, Shard, message, offsets};
 
@@ -118,4 +118,17 @@ fn options_need_format_5_and_have_golden_bytes() {
     for op in [PullOp::AllowTtl, PullOp::Configure { options, extras, creates: true }] {
         assert_eq!(StreamOp::Pull { stream: STREAM, op }.describe().format(), ClusterFormat::V5);
     }
+}
+
+#[test]
+fn messages_of_a_sealed_stream_do_not_expire_from_format_6_on() {
+    let options = StreamOptions::default();
+    let mut shard = Shard::new(options, with_markers(0));
+    shard.publish(vec![with_ttl("a", "1"), with_ttl("b", "2")]);
+    let extras = Extras { is_sealed: true, ..with_markers(0) };
+    shard.pull(PullOp::Configure { options, extras, creates: false }).unwrap();
+    assert_eq!(after(&mut shard, 1000), [2]);
+    shard.run(Op::History(HistoryOp::UseFormat6Rules));
+    assert_eq!(after(&mut shard, 60_000), [2]);
+    assert_eq!(shard.replica.state_machine.next_stream_cleaning(), None);
 }
