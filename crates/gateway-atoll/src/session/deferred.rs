@@ -6,7 +6,7 @@ use std::sync::Arc;
 use atoll_base::{Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{LeaseCheck, LeaseUse};
 use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse};
-use atoll_gateway::access::{SessionAccess, Verdict, in_order};
+use atoll_gateway::access::{LeftOut, SessionAccess, Verdict, in_order};
 use atoll_runtime::driver::{Batch, LocalCaller};
 use atoll_runtime::spawn::{Scope, spawn};
 use tokio::sync::mpsc;
@@ -71,7 +71,10 @@ async fn check_lease(
         let _ = previous.await;
     }
     let body = match checked {
-        Ok(left_out) if !left_out.is_empty() => renew_others(&session, request, &left_out).await,
+        Ok(LeftOut { ids, failure }) if !ids.is_empty() => {
+            let renewed = renew_others(&session, request, &ids).await;
+            renewed.and_then(|response| failure.map_or(Ok(response), Err))
+        }
         Ok(_) if must_forward => return forward(session, request, answers).await,
         Ok(_) => match session.ctx.submit(vec![request]) {
             Ok(()) => return,

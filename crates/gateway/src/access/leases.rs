@@ -28,6 +28,21 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// recognizes this wait by its length (`SLOW_DENIAL`), so it must not be shorter.
 const OTHER_COPIES_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The leases that a keepalive must not renew.
+pub struct LeftOut {
+    /// Their ids.
+    pub ids: BTreeSet<LeaseId>,
+    /// Replaces the response if some could not be checked. The response would report them as ended.
+    pub failure: Option<Failure>,
+}
+
+/// The result of a search for foreign leases.
+pub(super) struct Searched {
+    pub(super) checked: Result<(), Denied>,
+    /// The denial also names leases whose other copies could not be read.
+    pub(super) has_silent_shard: bool,
+}
+
 impl Login {
     /// Checks a keepalive for all copies of leases in the shard of `key`. Returns those to renew.
     pub async fn check_renewal(
@@ -68,7 +83,15 @@ impl Login {
         caller: &CallerRights,
         checked: Result<(), Denied>,
     ) -> Result<Result<(), Denied>, Failure> {
-        let Err(Denied::Lease(mut check)) = checked else { return Ok(checked) };
+        let Err(Denied::Lease(check)) = checked else { return Ok(checked) };
+        Ok(self.search_leases(caller, check).await?.checked)
+    }
+
+    pub(super) async fn search_leases(
+        &self,
+        caller: &CallerRights,
+        mut check: LeaseCheck,
+    ) -> Result<Searched, Failure> {
         check.leases.sort_unstable_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
         let access = self.access();
         let search = Arc::new(Search {
@@ -78,7 +101,7 @@ impl Login {
             user: caller.user.clone(),
             rights: caller.rights.clone(),
             usage: check.usage,
-            has_timed_out: AtomicBool::new(false),
+            has_silent_shard: AtomicBool::new(false),
             attached: if check.usage == LeaseUse::Attach {
                 check.leases.clone()
             } else {
@@ -86,13 +109,14 @@ impl Login {
             },
         });
         access.ctx.catalog.with(|catalog| by_shard(&mut check, catalog));
-        let search = Box::pin(search.find_foreign(&check.leases));
-        let foreign = tokio::time::timeout(TIMEOUT, search).await.map_err(|_| {
+        let found = Box::pin(search.clone().find_foreign(&check.leases));
+        let foreign = tokio::time::timeout(TIMEOUT, found).await.map_err(|_| {
             let text = format!("the leases of the request could not be read within {TIMEOUT:?}");
             Failure::new(Code::DeadlineExceeded, text).with_happened(atoll_base::Happened::No)
         })??;
         check.leases = foreign;
-        Ok(if check.leases.is_empty() { Ok(()) } else { Err(Denied::Lease(check)) })
+        let checked = if check.leases.is_empty() { Ok(()) } else { Err(Denied::Lease(check)) };
+        Ok(Searched { checked, has_silent_shard: search.has_silent_shard.load(Relaxed) })
     }
 }
 
@@ -138,8 +162,8 @@ struct Search {
     user: Option<String>,
     rights: Arc<Rights>,
     usage: LeaseUse,
-    /// Whether a search for the other copies of a lease has timed out.
-    has_timed_out: AtomicBool,
+    /// Whether a search for the other copies of a lease has failed or timed out.
+    has_silent_shard: AtomicBool,
     /// All names that the request attaches, in the order of their leases.
     attached: Vec<LeaseAt>,
 }
@@ -243,13 +267,18 @@ impl Search {
                 if self.usage != LeaseUse::RenewCopy {
                     return Ok(search.await?.is_none());
                 }
-                // Another shard that is down must not end the leases of this keepalive.
-                if self.has_timed_out.load(Relaxed) {
-                    return Ok(false);
+                // Another shard that is down must not end the other leases of this keepalive.
+                if self.has_silent_shard.load(Relaxed) {
+                    return Ok(true);
                 }
-                let found = timeout(OTHER_COPIES_TIMEOUT, search).await;
-                self.has_timed_out.fetch_or(found.is_err(), Relaxed);
-                Ok(matches!(found, Ok(Ok(None))))
+                match timeout(OTHER_COPIES_TIMEOUT, search).await {
+                    Ok(Ok(name)) => Ok(name.is_none()),
+                    Ok(Err(failure)) if failure.code == Code::NotFound => Err(failure),
+                    _ => {
+                        self.has_silent_shard.store(true, Relaxed);
+                        Ok(true)
+                    }
+                }
             }
             LeaseUse::Show => Ok(false),
         }

@@ -47,7 +47,7 @@ use tokio::sync::{Semaphore, watch};
 use self::audit::Audit;
 pub use self::confirm::Stage;
 use self::floor::Floor;
-pub use self::leases::in_order;
+pub use self::leases::{LeftOut, in_order};
 pub use self::login::{Login, Remote};
 use self::login_shares::LoginShares;
 pub use self::session::{SessionAccess, Verdict};

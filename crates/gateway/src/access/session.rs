@@ -3,11 +3,10 @@
 //! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
 //! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
 
-use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use atoll_base::{Code, Failure, Feature, LeaseId, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
@@ -16,7 +15,7 @@ use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
-use super::leases::left_out;
+use super::leases::{LeftOut, Searched, left_out};
 use super::login::{CallerRights, Login};
 
 const CALL: &str = "/atoll.v1.Session/Open";
@@ -142,12 +141,21 @@ impl SessionAccess {
         &self,
         request: &ShardRequest,
         rest: LeaseCheck,
-    ) -> Result<BTreeSet<LeaseId>, Failure> {
+    ) -> Result<LeftOut, Failure> {
         let caller = self.caller.as_ref().map_err(Failure::clone)?;
-        let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
+        let Searched { checked, has_silent_shard } = self.login.search_leases(caller, rest).await?;
+        if has_silent_shard
+            && caller.mode == AuthMode::On
+            && let Err(Denied::Lease(denied)) = &checked
+        {
+            let text = "another user's lease was not renewed: a shard with a copy does not respond";
+            let ids = denied.leases.iter().map(|(_, id)| *id).collect();
+            return Ok(LeftOut { ids, failure: Some(Failure::new(Code::Overloaded, text)) });
+        }
         let count =
             if let RequestBody::KeepAlive { leases } = &request.body { leases.len() } else { 0 };
-        left_out(count, checked, |it| self.decide(caller, request, it, |_| Ok(())))
+        let ids = left_out(count, checked, |it| self.decide(caller, request, it, |_| Ok(())))?;
+        Ok(LeftOut { ids, failure: None })
     }
 
     /// As [`Login::decide`]. A line in the audit log names the request.

@@ -188,3 +188,37 @@ async fn empty_lease_stays_with_its_owner_unless_it_is_shared() {
     other.put_with(put("z/key", of_root.id())).await.unwrap();
     assert_eq!(other.leases().revoke(of_root.id()).await, Ok(1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_lease_of_another_user_is_not_renewed_while_a_shard_is_silent() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let root = two_teams(&cluster).await;
+    let mut spec = atoll_client::KeyspaceSpec::new("spread");
+    spec.replicas = Some(1);
+    spec.split_keys = vec!["m".into()];
+    let shards = root.create_keyspace(&spec).await.unwrap().shards;
+    let permission = Permission {
+        keyspace: spec.name.clone(),
+        start: "a".into(),
+        end: KeyEnd::Single,
+        action: Action::ReadWrite,
+    };
+    grant_guest(&root, permission).await;
+    let keyspace = root.keyspace(&spec.name);
+    let guest = log_in(&cluster, "guest").await.keyspace(&spec.name);
+    let ttl = Duration::from_hours(1);
+    let foreign = keyspace.leases().grant(ttl).await.unwrap();
+    let own = guest.leases().grant(ttl).await.unwrap();
+    let silent = crate::harness::leader(&root, shards[1].shard).await;
+    assert_ne!(silent, crate::harness::leader(&root, shards[0].shard).await);
+    cluster.kill_node(silent);
+
+    let guest = guest.with_timeout(Duration::from_secs(3));
+    // The last retry may name only its deadline.
+    eventually("the first shard refuses the renewal", LONG, async || {
+        let failure =
+            guest.keep_alive(&"a".into(), vec![foreign.id(), own.id()]).await.unwrap_err();
+        failure.message.contains("lease was not renewed").then_some(()).ok_or(failure.to_string())
+    })
+    .await;
+}
