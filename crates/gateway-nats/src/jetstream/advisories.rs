@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::Failure;
-use atoll_client::pull::Verdict;
 use atoll_cluster::subjects::ADVISORY_PREFIX;
 use atoll_runtime::backoff::Backoff;
 use atoll_runtime::driver::{Clock, Event, Subjects};
@@ -41,15 +40,14 @@ pub(super) struct Advisories {
 }
 
 impl Advisories {
-    /// Publishes an advisory for each termination among the acknowledgements.
+    /// Publishes an advisory for each termination.
     pub(super) async fn report_terminated(
         &self,
         consumer: &Consumer,
-        acks: &[&Ack<'_>],
+        terminations: &[&Ack<'_>],
     ) -> Result<(), Failure> {
         let mut all = Vec::new();
-        for Ack { offset, sent, reason, .. } in acks.iter().filter(|it| it.verdict == Verdict::Term)
-        {
+        for Ack { offset, sent, reason, .. } in terminations {
             let mut fields = json!({
                 "consumer_seq": sent.sequence, "stream_seq": offset, "deliveries": sent.deliveries,
             });

@@ -1,5 +1,6 @@
 //! The reads and commands on one consumer.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Failure, Feature};
@@ -11,6 +12,7 @@ use atoll_state_machine::refusal::Refusal;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::ack::Ack;
 use super::consumer_config::ConsumerConfig;
 use super::error::unexpected_reply;
 use super::json::Stored;
@@ -145,6 +147,26 @@ impl Consumer {
         }
         let op = PullOp::SettleDated { consumer: self.name.clone(), verdicts };
         self.stream.pull_command(op).await.map(drop)
+    }
+
+    /// Leaves out the acknowledgements whose offset is unused or has a newer message, as after a
+    /// restore.
+    pub(super) async fn without_stale<'a, 'b>(
+        &self,
+        mut acks: Vec<&'a Ack<'b>>,
+    ) -> Result<Vec<&'a Ack<'b>>, Failure> {
+        let mut unread: BTreeSet<u64> = acks.iter().map(|it| it.offset).collect();
+        while let Some(from) = unread.pop_first() {
+            let limit = 1 + unread.len() as u64;
+            let page = scan(&self.stream, Select::Filters(Vec::new()), from, limit).await?;
+            let is_replaced = |ack: &Ack<'_>| {
+                let place = page.fresh.binary_search_by_key(&ack.offset, |it| it.offset);
+                place.is_ok_and(|place| (1..page.fresh[place].appended_at.0).contains(&ack.time))
+            };
+            acks.retain(|ack| ack.offset < page.seen.next && !is_replaced(ack));
+            unread.retain(|offset| (page.resume..page.seen.next).contains(offset));
+        }
+        Ok(acks)
     }
 
     /// Confirms reports and claims the next messages to report; see [`PullOp::Report`].

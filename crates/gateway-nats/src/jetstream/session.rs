@@ -148,20 +148,32 @@ impl Session {
                 let stream = self.node.streams.open_in(&login, &keyspace, stream, ACK_RIGHT)?;
                 let consumer = Consumer::new(stream, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
-                let verdicts = all.iter().map(|it| (it.offset, it.verdict, it.time));
+                let verdicts = |acks: Vec<&Ack<'_>>| {
+                    acks.iter().map(|it| (it.offset, it.verdict, it.time)).collect()
+                };
                 let format = self.node.ctx.format();
                 let (terminated, others) =
-                    verdicts.partition::<Vec<_>, _>(|(_, it, _)| *it == Verdict::Term);
+                    all.iter().copied().partition::<Vec<_>, _>(|it| it.verdict == Verdict::Term);
                 if !others.is_empty() {
-                    consumer.settle_dated(others, format).await?;
+                    consumer.settle_dated(verdicts(others), format).await?;
                 }
                 let mut refused = None;
                 if !terminated.is_empty() {
-                    let reported = self.node.advisories.report_terminated(&consumer, &all);
+                    let reported = async {
+                        let current = consumer.without_stale(terminated).await?;
+                        self.node
+                            .advisories
+                            .report_terminated(&consumer, &current)
+                            .await
+                            .map(|()| current)
+                    };
                     // Without its advisory a termination has no effect (JETSTREAM-6).
-                    let is_settled =
-                        matches!(timeout(ADVISORY_TIMEOUT, reported).await, Ok(Ok(())))
-                            && consumer.settle_dated(terminated, format).await.is_ok();
+                    let is_settled = match timeout(ADVISORY_TIMEOUT, reported).await {
+                        Ok(Ok(current)) => {
+                            consumer.settle_dated(verdicts(current), format).await.is_ok()
+                        }
+                        _ => false,
+                    };
                     refused = (!is_settled).then_some(Verdict::Term);
                 }
                 if all.iter().any(|it| matches!(it.verdict, Verdict::Nak { .. })) {

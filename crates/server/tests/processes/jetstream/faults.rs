@@ -199,3 +199,21 @@ async fn restored_bucket_uses_no_revision_again() {
     assert_eq!(bodies(&nats.pull("KV_b.all", json!({ "batch": 2 })).await), ["old", "new"]);
     nodes.cluster.check_sound();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn termination_of_an_earlier_message_at_the_same_offset_has_no_advisory() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let subjects = ["$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.S.c"];
+    nats.must("STREAM.CREATE.DEAD", json!({ "name": "DEAD", "subjects": subjects })).await;
+    nats.add_stream("S", json!({ "retention": "workqueue" })).await;
+    nats.add_consumer("S.c", json!({})).await;
+    nats.store("S.a", "", "job").await;
+    let current = nats.pull("S.c", json!({})).await.remove(0).reply;
+    let stale = |offset| format!("$JS.ACK.S.c.1.{offset}.1.1000000000.0");
+    for (subject, advisories) in [(stale(1), 0), (stale(2), 0), (current, 1)] {
+        assert_eq!(nats.request(&subject, "", "+TERM").await.status(), None);
+        let info = nats.must("STREAM.INFO.DEAD", Value::Null).await;
+        assert_eq!(info["state"]["messages"], advisories, "{subject}");
+    }
+}
