@@ -169,7 +169,8 @@ export class SubjectSession extends Resource {
       const text = `no responders for subject ${noResponders.subject}`;
       this.#awaited.get(noResponders.reply)?.(AtollError.from({ code: "not_found", message: text }));
     } else if (denied) {
-      const error = AtollError.from({ code: "permission_denied", message: denied.reason });
+      const code = denied.overloaded ? "overloaded" : "permission_denied";
+      const error = AtollError.from({ code, message: denied.reason });
       if (denied.subscription) this.#subscriptions.get(denied.subscription)?.fail(error);
       else if (denied.reply) this.#awaited.get(denied.reply)?.(error);
       else this.#denial = error;

@@ -359,8 +359,14 @@ impl Reader {
         if !is_denial || (!self.reads_denied && reply.is_empty()) {
             return Err(failure);
         }
+        let overloaded = failure.code == Code::Overloaded;
         let (reply, reason) = (reply.to_owned(), failure.message);
-        self.subscriber.answer(Answer::Denied(response::Denied { subscription, reply, reason }))
+        self.subscriber.answer(Answer::Denied(response::Denied {
+            subscription,
+            reply,
+            reason,
+            overloaded,
+        }))
     }
 
     /// Ends the subscriptions that are no longer allowed.

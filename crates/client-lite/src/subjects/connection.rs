@@ -294,8 +294,9 @@ impl Shared {
                     let _ = waiting.send(Err(Failure::new(Code::NotFound, text)));
                 }
             }
-            ResponseFrame::Denied(response::Denied { subscription, reply, reason }) => {
-                let failure = Failure::new(Code::PermissionDenied, reason);
+            ResponseFrame::Denied(response::Denied { subscription, reply, reason, overloaded }) => {
+                let code = if overloaded { Code::Overloaded } else { Code::PermissionDenied };
+                let failure = Failure::new(code, reason);
                 if let Some(ended) = state.subscriptions.remove(&subscription) {
                     ended.mailbox.end(failure);
                 } else if let Some(waiting) = state.requests.remove(&reply) {

@@ -213,8 +213,8 @@ impl SubscribeBuilder {
     /// Subscribes. On return, the subscription is active on all reachable nodes.
     ///
     /// # Errors
-    /// `InvalidArgument` for an invalid pattern, `PermissionDenied` for protected subjects, and the
-    /// connection error if no node is reachable.
+    /// `InvalidArgument` for an invalid pattern, `PermissionDenied` for protected subjects,
+    /// `Overloaded` at the limit of subscriptions, and the connection error if no node is reachable.
     pub async fn start(self) -> Result<Subscription, Failure> {
         let Self { client, pattern, queue } = self;
         Pattern::new(&pattern)
@@ -225,7 +225,8 @@ impl SubscribeBuilder {
         let subscription = Subscription { client, number, mailbox };
         let deadline = subscription.client.default_deadline();
         subscription.client.subjects().subscribe(number, deadline).await?;
-        let denial = subscription.mailbox.failure().filter(|it| it.code == Code::PermissionDenied);
+        let is_denial = |it: &Failure| matches!(it.code, Code::PermissionDenied | Code::Overloaded);
+        let denial = subscription.mailbox.failure().filter(is_denial);
         denial.map_or(Ok(subscription), Err)
     }
 }

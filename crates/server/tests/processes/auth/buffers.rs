@@ -72,6 +72,9 @@ async fn one_user_leaves_subscriptions_to_others() {
         refused.push(denied.subscription);
     }
     assert_eq!(refused, [SHARE + 1]);
+    let library = super::log_in(&nodes.cluster, "app").await;
+    let refusal = library.subscribe(&pattern).start().await.err();
+    assert_eq!(refusal.map(|it| it.code), Some(atoll_base::Code::Overloaded));
 
     let mut guest = Nats::connect(&nodes.addresses[0], "guest").await;
     let own = pattern.replace('a', "b");
