@@ -33,6 +33,7 @@ mod queue;
 mod range;
 mod range_stream;
 mod snapshot;
+mod turns;
 mod txn;
 mod watch;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
+use atoll_client::observer::limited_user;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
@@ -16,17 +17,19 @@ use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use pb::range_request::{SortOrder, SortTarget};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 use super::CallContext;
 use super::page_counts::RangeCount;
+use super::turns::Turns;
 
 /// Size limit of a response. A page in key order ends there, other ranges are refused.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// Each range of several pages holds up to that size, so only a few are read at a time.
-static LARGE_READS: Semaphore = Semaphore::const_new(2);
+static LARGE_READS: Turns = Turns::new(2);
 /// One range at a time grows beyond `HUGE_BYTES_MIN`. Two could each take what the other needs.
 static HUGE_READ: Semaphore = Semaphore::const_new(1);
 const HUGE_BYTES_MIN: usize = 16 << 20;
@@ -243,11 +246,11 @@ impl Plan {
         let is_full = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
         let mut turn = None;
         if page.more.is_some() && !is_full && !self.query.count_only {
-            turn = LARGE_READS.try_acquire().ok();
+            turn = LARGE_READS.take(limited_user()).now_or_never();
             if turn.is_none() {
                 // Waits without the page, which may have megabytes.
                 drop(page);
-                turn = LARGE_READS.acquire().await.ok();
+                turn = Some(LARGE_READS.take(limited_user()).await);
                 (newest, page) = ask(call, first, self.consistency).await?;
             }
         }
