@@ -6,9 +6,9 @@ use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::schedule::Schedule;
 use atoll_state_machine::{
-    AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, KeyEnd, LeaseOp,
-    LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op, Owner, PartKey, PutOp, RangeQuery,
-    Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait,
+    AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, JoinOp, KeyEnd,
+    LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op, Owner, PartKey, PutOp,
+    RangeQuery, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait, Worker,
 };
 
 use crate::support::Replica;
@@ -188,4 +188,43 @@ fn share_of_transactions_outlasts_a_snapshot_and_returns_when_they_end() {
     shard.succeed(0, resolve(txn(1, 0)));
     assert!(run(&mut shard, 1, ranges(1, 18)));
     assert!(run(&mut shard, 2, ranges(2, 0)));
+}
+
+#[test]
+fn workers_of_one_user_leave_open_messages_to_others() {
+    let join = |user: u64, number: u64| {
+        Op::Stream(StreamOp::Join(JoinOp {
+            stream: format!("s{}", number / 100).into(),
+            consumer: number.to_string().into(),
+            worker: Worker { lease: LeaseId(user), number },
+            prefetch: 1000,
+            from: None,
+            by_key: false,
+            tries: Some(0),
+            hold_ms: None,
+            reports: false,
+        }))
+    };
+    let admits = |shard: &Replica, user: u64, number| {
+        let name = user.to_string().into();
+        shard.state_machine.check_consumer_bytes(&join(user, number), Some(&name)).is_ok()
+    };
+    let mut shard = shard();
+    for number in 0..10 {
+        let create = StreamOp::Create {
+            stream: format!("s{number}").into(),
+            options: StreamOptions::default(),
+        };
+        shard.succeed(0, Op::Stream(create));
+    }
+    for number in 0..900 {
+        assert!(admits(&shard, 1, number) && run(&mut shard, 1, join(1, number)));
+    }
+    shard.reopen();
+    assert!(!admits(&shard, 1, 900));
+    assert!(admits(&shard, 1, 0), "a worker may join again");
+    assert!(admits(&shard, 2, 900));
+    shard.succeed(0, Op::Lease(LeaseOp::Revoke { id: LeaseId(1) }));
+    shard.check();
+    assert!(admits(&shard, 1, 900));
 }

@@ -154,6 +154,8 @@ pub(crate) struct Consumer {
     has_long_keys: bool,
     members: BTreeMap<u64, Member>,
     places: BTreeMap<Worker, u64>,
+    /// The sum of the prefetch limits of its workers.
+    pub(super) prefetch: u64,
     /// Workers that are below their prefetch limit and not busy, as `(messages held, place)`.
     free: BTreeSet<(usize, u64)>,
     /// The first waiting message of each busy worker.
@@ -219,7 +221,7 @@ impl Consumer {
     ) -> u64 {
         let place = *self.places.entry(worker).or_insert(place);
         let held = BTreeMap::new();
-        self.members.entry(place).or_insert(Member { worker, prefetch, held, progress });
+        self.members.entry(place).or_insert(Member { worker, prefetch: 0, held, progress });
         self.change_member(place, |member| member.prefetch = prefetch);
         self.changed_members.insert(place);
         place
@@ -232,7 +234,9 @@ impl Consumer {
         if let Some(offset) = member.first_waiting() {
             self.waiting_at_busy.remove(&offset);
         }
+        self.prefetch = self.prefetch.saturating_sub(member.prefetch);
         change(member);
+        self.prefetch = self.prefetch.saturating_add(member.prefetch);
         if (member.held.len() as u64) < member.prefetch && !member.progress.is_busy {
             self.free.insert((member.held.len(), place));
         }

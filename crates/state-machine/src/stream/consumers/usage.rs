@@ -15,15 +15,18 @@ use crate::shares::{Share, User};
 
 /// The open messages of a shard's pull consumers that have deliveries left. The others stay without
 /// a client's action, so counting them could slow a consumer for ever.
-const OPEN_MAX: u64 = 1_000_000;
-/// A pull consumer may always have so many unacknowledged messages, so that it never stops.
-const PENDING_MIN: usize = 16;
+/// Consumers with workers have a separate limit of this size.
+pub(super) const OPEN_MAX: u64 = 1_000_000;
+/// A consumer may always have so many unacknowledged messages, so that it never stops.
+pub(super) const PENDING_MIN: usize = 16;
 
 /// What some consumers have in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Usage {
     pub(crate) bytes: u64,
     open: u64,
+    /// See [`messages_of_workers`].
+    pub(super) of_workers: u64,
 }
 
 /// The usage of all consumers of a shard, and of those of each user.
@@ -38,18 +41,29 @@ pub(super) fn consumer_bytes(name: &Bytes, options: Option<&PullOptions>, worker
     texts.chain([name]).map(|it| it.len() as u64).sum::<u64>() + ITEM_BYTES * (1 + workers as u64)
 }
 
+/// The messages that a consumer has in progress, or that workers with this much prefetch may get.
+/// All replicas assign messages, so the leader can only limit them in advance.
+pub(super) fn messages_of_workers(open: usize, prefetch: u64) -> u64 {
+    prefetch.max(open as u64).min(crate::stream::OPEN_MAX as u64)
+}
+
 impl Usage {
     pub(crate) fn of(name: &Bytes, consumer: &Consumer) -> Self {
         let options = consumer.pull.as_ref().map(|it| &it.options);
         Self {
             bytes: consumer_bytes(name, options, consumer.members().len()),
             open: consumer.pull.as_ref().map_or(0, |it| it.waiting.len() as u64),
+            of_workers: match consumer.pull {
+                Some(_) => 0,
+                None => messages_of_workers(consumer.open().len(), consumer.prefetch),
+            },
         }
     }
 
     fn replace_part(&mut self, old: Self, new: Self) {
         self.bytes = (self.bytes + new.bytes).saturating_sub(old.bytes);
         self.open = (self.open + new.open).saturating_sub(old.open);
+        self.of_workers = (self.of_workers + new.of_workers).saturating_sub(old.of_workers);
     }
 }
 
@@ -101,7 +115,8 @@ mod tests {
             (consumer.owner, consumer.pull) = (owner.map(User::from), Some(Box::default()));
             totals.room(&consumer, Timestamp(0))
         };
-        let (mut totals, share) = (UsageTotals::default(), Usage { bytes: 1, open: 900_000 });
+        let (mut totals, share) =
+            (UsageTotals::default(), Usage { bytes: 1, open: 900_000, of_workers: 0 });
         totals.replace_part(Some(&"a".into()), Usage::default(), share);
         assert_eq!([Some("a"), Some("b"), None].map(|it| room(&totals, it)), [16, 90_000, 90_000]);
         totals.replace_part(Some(&"a".into()), share, Usage::default());
