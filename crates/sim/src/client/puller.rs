@@ -1,7 +1,7 @@
 //! Simulated gateways of JetStream: one publishes, and the others compete for the messages of two
 //! pull consumers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{Code, Rng, ShardId};
@@ -24,6 +24,8 @@ use crate::value::{LISTED, encode_key};
 
 /// The first slot publishes, and the others alternate between the consumers.
 const SLOTS: usize = 5;
+/// This slot settles as a gateway that does not know of format 6 yet.
+const UNDATED_SLOT: usize = 2;
 /// The messages of the first consumer; at the end of a run all of them are acknowledged.
 const WANTED: &str = "wanted";
 const WANTED_MAX: usize = 60;
@@ -64,6 +66,8 @@ pub(crate) struct Puller {
     is_created: bool,
     next: [Next; SLOTS],
     wanted: BTreeSet<u64>,
+    /// When each scanned message was appended, by offset.
+    times: BTreeMap<u64, u64>,
     pulled: [Pulled; 2],
     is_done: bool,
 }
@@ -78,6 +82,7 @@ impl Puller {
             is_created: false,
             next: std::array::from_fn(|_| Next::Scan(None)),
             wanted: BTreeSet::new(),
+            times: BTreeMap::new(),
             pulled: [Pulled::default(), Pulled::with_endless_wait()],
             is_done: false,
         }
@@ -132,6 +137,8 @@ impl Puller {
                 (Job::Scan(is_audit.then(|| self.wanted.clone())), body)
             }
             Next::Take(page) => {
+                let messages = page.due.iter().chain(&page.fresh);
+                self.times.extend(messages.map(|it| (it.offset, it.appended_at.0)));
                 let offsets: Vec<u64> =
                     page.due.iter().chain(&page.fresh).map(|it| it.offset).collect();
                 let job = Job::Take(offsets.clone(), pulled.confirmed());
@@ -153,7 +160,15 @@ impl Puller {
                         }
                     }
                 }
-                (Job::Settle(acked), self.command(PullOp::Settle { consumer, verdicts }))
+                let dated = |(offset, verdict)| (offset, verdict, self.times[&offset]);
+                let op = match slot {
+                    UNDATED_SLOT => PullOp::Settle { consumer, verdicts },
+                    _ => PullOp::SettleDated {
+                        consumer,
+                        verdicts: verdicts.into_iter().map(dated).collect(),
+                    },
+                };
+                (Job::Settle(acked), self.command(op))
             }
         }
     }

@@ -331,7 +331,13 @@ impl Run {
         let (it, now) = (self.model.consumers.get_mut(name).unwrap(), self.shard.now);
         let delivered: Vec<_> = it.open.iter().filter(|(_, open)| open.1 > 0).collect();
         let Some(&(&offset, &(_, deliveries))) = self.rng.pick(&delivered) else { return };
+        let stored = self.shard.messages().into_iter().find(|it| it.offset == offset).unwrap();
+        let stamp = stored.appended_at.0;
+        // An earlier time is that of another message which had this offset.
+        let time = *self.rng.pick(&[None, Some(0), Some(stamp), Some(stamp - 1)]).unwrap();
+        let is_stale = time == Some(stamp - 1) && self.model.extras.keep != Keep::Limits;
         match verdict {
+            Verdict::Ack | Verdict::Term if is_stale => {}
             Verdict::Ack if it.options.acks == Acks::All => {
                 it.open.retain(|at, open| *at > offset || open.1 == 0);
             }
@@ -341,7 +347,10 @@ impl Run {
                 _ = it.open.insert(offset, (it.due_after(deliveries, now), deliveries))
             }
         }
-        self.shard.settle(name, &[(offset, verdict), (self.model.last + 1, Verdict::Ack)]);
+        let verdicts = [(offset, verdict), (self.model.last + 1, Verdict::Ack)];
+        let Some(time) = time else { return self.shard.settle(name, &verdicts) };
+        let verdicts = verdicts.map(|(offset, verdict)| (offset, verdict, time)).into();
+        self.shard.pull(PullOp::SettleDated { consumer: name.into(), verdicts }).unwrap();
     }
 
     fn reload(&mut self) {
