@@ -52,7 +52,7 @@ pub trait Observer: Send + Sync {
     }
 
     /// The user against whose shares of a shard the commands count.
-    fn limited_user(&self) -> Option<Arc<str>> {
+    fn user_with_share(&self) -> Option<Arc<str>> {
         None
     }
 }
@@ -163,9 +163,9 @@ pub fn is_awaited() -> bool {
     OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
 }
 
-/// Returns [`Observer::limited_user`] of the current task's observer.
-pub fn limited_user() -> Option<Arc<str>> {
-    current()?.limited_user()
+/// Returns [`Observer::user_with_share`] of the current task's observer.
+pub fn user_with_share() -> Option<Arc<str>> {
+    current()?.user_with_share()
 }
 
 fn current() -> Option<Arc<dyn Observer>> {

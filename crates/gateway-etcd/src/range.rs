@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
-use atoll_client::observer::limited_user;
+use atoll_client::observer::user_with_share;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
@@ -246,11 +246,11 @@ impl Plan {
         let is_full = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
         let mut turn = None;
         if page.more.is_some() && !is_full && !self.query.count_only {
-            turn = LARGE_READS.take(limited_user()).now_or_never();
+            turn = LARGE_READS.take(user_with_share()).now_or_never();
             if turn.is_none() {
                 // Waits without the page, which may have megabytes.
                 drop(page);
-                turn = Some(LARGE_READS.take(limited_user()).await);
+                turn = Some(LARGE_READS.take(user_with_share()).await);
                 (newest, page) = ask(call, first, self.consistency).await?;
             }
         }

@@ -239,7 +239,7 @@ impl Inner {
             }
         }
         if let RequestBody::Command(command) = &mut body
-            && let Some(user) = atoll_client_connection::observer::limited_user()
+            && let Some(user) = atoll_client_connection::observer::user_with_share()
             && route.shard != ShardId::SYSTEM
             && map.catalog.format().has(Feature::ResourceOwners)
         {

@@ -132,7 +132,8 @@ impl SessionAccess {
             command.op.replace_owner(|| self.login.owner_of(caller));
             // The command may be forwarded to an older build.
             let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
-            command.set_user(caller.requester.limited_user().filter(|_| is_known()));
+            command
+                .set_user(caller.requester.user_with_share().filter(|_| is_known()).map(Arc::from));
         }
     }
 

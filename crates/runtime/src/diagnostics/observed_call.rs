@@ -145,8 +145,8 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 }
 
 impl Observer for ObservedCall {
-    fn limited_user(&self) -> Option<Arc<str>> {
-        lock(&self.state).0.requester.limited_user()
+    fn user_with_share(&self) -> Option<Arc<str>> {
+        lock(&self.state).0.requester.user_with_share().map(Arc::from)
     }
 
     fn is_awaited(&self) -> bool {

@@ -63,14 +63,6 @@ pub struct Requester {
     pub role: Role,
 }
 
-impl Requester {
-    /// Returns the name of the user, if its commands count against its shares of a shard.
-    #[must_use]
-    pub fn limited_user(&self) -> Option<Arc<str>> {
-        (self.role == Role::Limited).then(|| self.user.as_str().into())
-    }
-}
-
 impl Diagnostics {
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let time = config.slow_request_time;
