@@ -290,3 +290,29 @@ fn descriptions_say_what_changed() {
         assert_eq!(described, format!("put auth/{expected}, put auth/mode (off)"));
     }
 }
+
+#[test]
+fn users_roles_and_permissions_are_limited() {
+    let mut auth = role_with_users(1);
+    for number in 2..10_000 {
+        auth.users.insert(number.to_string(), UserRecord::default());
+        auth.roles.insert(number.to_string(), RoleRecord::default());
+    }
+    auth.roles.get_mut("r").unwrap().permissions = vec![permission(Action::Read, "a"); 999];
+    let changes = |name: &'static str| {
+        [
+            AuthChange::AddUser {
+                user: name.into(),
+                password: Password::default(),
+                roles: Vec::new(),
+            },
+            AuthChange::AddRole { role: name.into() },
+            AuthChange::Grant { role: "r".into(), permission: permission(Action::Read, name) },
+        ]
+    };
+    for (last, surplus) in changes("last").iter().zip(changes("surplus")) {
+        apply(&mut auth, last);
+        let refusal = surplus.plan(&auth).unwrap_err();
+        assert!(refusal.to_string().contains("the limit"), "{refusal}");
+    }
+}

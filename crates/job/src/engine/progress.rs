@@ -132,3 +132,15 @@ impl Progress {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_keeps_its_last_lines() {
+        let progress = Progress::default();
+        (0..=200).for_each(|number| progress.log(&number.to_string()));
+        assert!(progress.report().log.into_iter().eq((1..=200).map(|it| it.to_string())));
+    }
+}

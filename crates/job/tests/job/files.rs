@@ -365,3 +365,22 @@ fn sum_leaves_out_the_missing_values_of_a_table() {
     assert_eq!(run(&dir, sum).unwrap(), "a\t42\nb\t0\n");
     assert_fails(run(&dir, Job::new("sum").input("lines")), "--skip-bad N");
 }
+
+#[test]
+fn map_tasks_are_limited() {
+    let dir = folder(&[("in", &b"a\n".repeat(10_001))]);
+    assert_fails(run(&dir, Job::new("wordcount").input("in")), "10001 map tasks; at most 10000");
+}
+
+#[test]
+fn each_sorted_run_needs_64_kib_of_the_memory() {
+    // A merge has at least 16 MiB, which is enough for 256 runs.
+    let line = [&[b'x'; 64 << 10][..], b"\n"].concat();
+    let dir = folder(&[("in", &line.repeat(257))]);
+    let job = Job::new("distinct").input("in").folder(dir.path());
+    let split = Some(SplitSize::Bytes(line.len() as u64));
+    let options = LocalOptions { slots: 1, memory: 16 << 20, split, plain: false };
+    let done =
+        run_local(&job, &job.functions().unwrap(), &options, &Arc::default(), &mut Vec::new());
+    assert_fails(done.map(|_| String::new()).map_err(|it| it.to_string()), "merging 257 runs");
+}

@@ -291,3 +291,26 @@ async fn nodes_keep_the_newest_hundred_finished_jobs() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn size_of_a_job_and_number_of_finished_jobs_are_limited() {
+    let cluster = Cluster::start(1, &["--job-programs", "--job-folders=/"]).await;
+    let jobs = cluster.client(LONG).await.jobs();
+    fs::write(cluster.folder().join("0.txt"), "word").unwrap();
+    let mut large = over_files(&cluster, "cat", "cat");
+    large.files.push(("program".into(), vec![0; 16 << 20].into()));
+    let refusal = jobs.run(large).await.map(drop).unwrap_err();
+    assert!(refusal.message.contains("the limit is 16777216"), "{refusal}");
+
+    for number in 0..101 {
+        let job = Job::new("wordcount").folder(cluster.folder()).input("0.txt");
+        jobs.run(job.output(format!("out{number}"))).await.unwrap().cancel().await.unwrap();
+    }
+    eventually("the oldest job is removed", LONG, async || {
+        match jobs.list().await.unwrap().len() {
+            100 => Ok(()),
+            count => Err(format!("{count} jobs")),
+        }
+    })
+    .await;
+}

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use atoll_backup_files::series::{Owner, Series, State};
-use atoll_base::{Feature, Revision, Timestamp};
+use atoll_base::{ClusterFormat, Feature, Revision, Timestamp};
 use atoll_client::Client;
 use atoll_client::backup::{Backup, Contents, Interrupted, Missing};
 use atoll_cluster::catalog::schedule::{HIDDEN_LOCATION, KEYSPACES_MAX, Run, Schedule};
@@ -318,15 +318,14 @@ impl Runner {
         // A keyspace may have got a region policy since the check above.
         let created =
             created.and_then(|it| self.check_regions(&client.catalog(), task).map(|()| it));
-        let Contents { warnings, mut missing, .. } = match created {
+        let Contents { warnings, missing, .. } = match created {
             Ok(contents) => contents,
             Err(error) => {
                 let _ = block_in_place(|| series.read_again()?.discard(&name));
                 return Err(error);
             }
         };
-        let record_has_room = catalog.format().has(Feature::PartialScheduledBackups);
-        missing.truncate(if record_has_room { KEYSPACES_MAX } else { 0 });
+        let missing = recorded_names(missing, catalog.format());
 
         let series = block_in_place(|| task.check_new_backup(series, &name))?;
         let record = |it: &mut Schedule| {
@@ -410,4 +409,22 @@ fn time_text(time: Timestamp) -> String {
     let now = UtcDateTime::from(system_time(time));
     let ((year, month, day), (hour, minute, second)) = (now.to_calendar_date(), now.as_hms());
     format!("{year}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", u8::from(month))
+}
+
+/// Returns those names of missing keyspaces for which the record of a schedule has room.
+fn recorded_names(mut missing: Vec<String>, format: ClusterFormat) -> Vec<String> {
+    missing.truncate(if format.has(Feature::PartialScheduledBackups) { KEYSPACES_MAX } else { 0 });
+    missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schedule_records_only_the_first_missing_keyspaces() {
+        let names: Vec<_> = (0..257).map(|number| format!("k{number}")).collect();
+        assert_eq!(recorded_names(names.clone(), ClusterFormat::NEWEST), names[..256]);
+        assert!(recorded_names(names, Feature::PartialScheduledBackups.format_before()).is_empty());
+    }
 }

@@ -217,3 +217,22 @@ async fn termination_of_an_earlier_message_at_the_same_offset_has_no_advisory() 
         assert_eq!(info["state"]["messages"], advisories, "{subject}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_read_more_than_the_memory_for_their_pages() {
+    const CONSUMERS: usize = 70;
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let body = "x".repeat(1_000_000);
+    nats.add_stream("S", json!({})).await;
+    for number in 0..CONSUMERS {
+        let name = format!("S.c{number}");
+        nats.add_consumer(&name, json!({ "headers_only": true })).await;
+        nats.ask(&name, &json!({})).await;
+    }
+    // All consumers read it at once, and those beyond the limit wait.
+    nats.store("S.a", "", &body).await;
+    for _ in 0..CONSUMERS {
+        assert!(nats.next("pull").await.headers.contains("Nats-Msg-Size: 1000000"));
+    }
+}

@@ -65,12 +65,29 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
         "keyspace_that_fills_its_share_leaves_space_for_another",
         &["operations: wait for their streams | 256 MiB"],
     ),
-];
-
-/// These rows have no test. No caller is refused at them.
-const UNTESTED: &[&str] = &[
-    "backup-schedules: missing keyspaces that the metric names",
-    "operations: messages that are read for JetStream's consumers",
+    (
+        "consumers_read_more_than_the_memory_for_their_pages",
+        &["operations: are read for JetStream's consumers | 64 MiB"],
+    ),
+    (
+        "schedule_records_only_the_first_missing_keyspaces",
+        &["backup-schedules: missing keyspaces that the metric names | 256"],
+    ),
+    (
+        "users_roles_and_permissions_are_limited",
+        &["security: 10,000 users, 10,000 roles, 1,000 permissions per role"],
+    ),
+    ("map_tasks_are_limited", &["jobs: 10,000 map tasks"]),
+    ("each_sorted_run_needs_64_kib_of_the_memory", &["jobs: 2,048 sorted runs per 128 MiB"]),
+    (
+        "size_of_a_job_and_number_of_finished_jobs_are_limited",
+        &["jobs: input files may have 16 MiB", "jobs: keeps 100 finished jobs"],
+    ),
+    (
+        "lines_longer_than_a_block_are_whole_and_longer_than_the_limit_refused",
+        &["jobs: A line may have 16 MiB"],
+    ),
+    ("log_keeps_its_last_lines", &["jobs: the last 200 lines"]),
 ];
 
 fn rows_of_limits(page: &str) -> impl Iterator<Item = &str> {
@@ -82,7 +99,7 @@ fn rows_of_limits(page: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn each_limit_of_the_manual_has_a_test() {
     let sizes = QUICK.iter().chain(LARGE).map(|it| &it.manual);
-    let all = sizes.chain(OTHER_TESTS.iter().flat_map(|it| it.1)).chain(UNTESTED);
+    let all = sizes.chain(OTHER_TESTS.iter().flat_map(|it| it.1));
     let mut quotes: Vec<_> = all.map(|it| it.split_once(": ").unwrap()).collect();
     let mut rows = Vec::new();
     for file in Path::new(ROOT).join("docs").read_dir().unwrap() {
