@@ -210,15 +210,18 @@ async fn empty_lease_of_another_user_is_not_renewed_while_a_shard_is_silent() {
     let foreign = keyspace.leases().grant(ttl).await.unwrap();
     let own = guest.leases().grant(ttl).await.unwrap();
     let silent = crate::harness::leader(&root, shards[1].shard).await;
-    assert_ne!(silent, crate::harness::leader(&root, shards[0].shard).await);
+    let healthy = crate::harness::leader(&root, shards[0].shard).await;
+    assert_ne!(silent, healthy);
     cluster.kill_node(silent);
 
-    let guest = guest.with_timeout(Duration::from_secs(3));
-    // The last retry may name only its deadline.
-    eventually("the first shard refuses the renewal", LONG, async || {
-        let failure =
-            guest.keep_alive(&"a".into(), vec![foreign.id(), own.id()]).await.unwrap_err();
-        failure.message.contains("lease was not renewed").then_some(()).ok_or(failure.to_string())
-    })
-    .await;
+    let renew = async |leases| {
+        let request = atoll_cluster::RequestBody::KeepAlive { leases };
+        guest
+            .client()
+            .ask_node(atoll_base::NodeId(healthy as u64), shards[0].shard, request, LONG)
+            .await
+    };
+    let failure = renew(vec![foreign.id(), own.id()]).await.unwrap_err();
+    assert!(failure.message.contains("lease was not renewed"), "{failure}");
+    renew(vec![own.id()]).await.unwrap();
 }
