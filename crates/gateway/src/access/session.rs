@@ -151,7 +151,8 @@ impl SessionAccess {
         {
             let text = "another user's lease was not renewed: a shard with a copy does not respond";
             let ids = denied.leases.iter().map(|(_, id)| *id).collect();
-            return Ok(LeftOut { ids, failure: Some(Failure::new(Code::Overloaded, text)) });
+            // On this code the libraries divide their batch, and so learn of the other renewals.
+            return Ok(LeftOut { ids, failure: Some(Failure::new(Code::PermissionDenied, text)) });
         }
         let count =
             if let RequestBody::KeepAlive { leases } = &request.body { leases.len() } else { 0 };

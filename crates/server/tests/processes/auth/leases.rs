@@ -223,5 +223,6 @@ async fn empty_lease_of_another_user_is_not_renewed_while_a_shard_is_silent() {
     };
     let failure = renew(vec![foreign.id(), own.id()]).await.unwrap_err();
     assert!(failure.message.contains("lease was not renewed"), "{failure}");
+    assert_eq!(failure.code, atoll_base::Code::PermissionDenied);
     renew(vec![own.id()]).await.unwrap();
 }
