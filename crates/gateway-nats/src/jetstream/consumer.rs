@@ -96,12 +96,20 @@ impl Consumer {
                 end = next.seen.next;
             }
         }
-        let mut rest = end.saturating_sub(from);
-        if rest > u32::MAX.into() {
-            // A restored bucket has skipped most of these offsets.
-            rest = rest.min(self.stream.describe().await?.messages);
+        Ok(count + self.most_messages(from..end).await?)
+    }
+
+    /// An upper bound on the messages with these offsets.
+    pub(super) async fn most_messages(
+        &self,
+        offsets: std::ops::Range<u64>,
+    ) -> Result<u64, Failure> {
+        let count = offsets.end.saturating_sub(offsets.start);
+        if count <= u32::MAX.into() {
+            return Ok(count);
         }
-        Ok(count + rest)
+        // A restored bucket has skipped most of these offsets.
+        Ok(count.min(self.stream.describe().await?.messages))
     }
 
     /// Creates it, or replaces the options of this version.

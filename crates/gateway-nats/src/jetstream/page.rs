@@ -62,7 +62,10 @@ impl Read {
             state = load().await?;
         }
         let later = match scanned.fresh.is_empty() {
-            true => scanned.more + scanned.seen.next.saturating_sub(scanned.counted_to),
+            true => {
+                scanned.more
+                    + self.consumer.most_messages(scanned.counted_to..scanned.seen.next).await?
+            }
             false => self.consumer.count_after(&scanned, 0).await?,
         };
         if later == 0 {
