@@ -24,7 +24,7 @@ use super::gaps::Gaps;
 use super::holes;
 use super::long_view::LongView;
 use super::lsm_errors::error;
-use super::lsm_view::LsmView;
+use super::lsm_view::{LsmView, RECOVERED_ENTRIES_MAX};
 use super::options::LsmOptions;
 use super::reference::Reference;
 use super::rescue_view::RescueView;
@@ -61,7 +61,7 @@ impl LsmEngine {
         // A table that can't be read is no reason to fail the start.
         let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let (memtables, tables) = store.view();
-            LsmView { memtables, tables }.recover_deleted_ranges();
+            LsmView { memtables, tables }.recover_deleted_ranges(RECOVERED_ENTRIES_MAX);
         }));
         Ok(Self { store })
     }

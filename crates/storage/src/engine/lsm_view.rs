@@ -20,6 +20,10 @@ use super::tree::{KeyRange, Tree, can_exist};
 
 /// The entries that the search for deleted ranges may pass before one flush.
 const SEARCHED_ENTRIES_MAX: usize = 500_000;
+/// The entries that a start may read to find runs of tombstones, and again to pass them.
+pub(super) const RECOVERED_ENTRIES_MAX: usize = 2_000_000;
+/// While a start looks for runs, a large entry counts once more for each so many bytes.
+const ENTRY_BYTES: usize = 256;
 /// A start does not search a tree with fewer tombstones, since a lane passes them quickly.
 const TOMBSTONES_MIN: u64 = 100_000;
 /// A start does not search a table that has more entries for each tombstone.
@@ -64,33 +68,33 @@ impl LsmView {
             if budget.get() == 0 {
                 break;
             }
-            self.pass(tree, &keys, count, Some(&budget));
+            self.pass(tree, &keys, count, &budget);
         }
     }
 
     /// Passes the long runs of keys that the tables have deleted, which a restart has forgotten.
-    pub(super) fn recover_deleted_ranges(&self) {
+    pub(super) fn recover_deleted_ranges(&self, entries_max: usize) {
+        let mut search_budget = entries_max;
+        let budget = Cell::new(entries_max);
         for (tree, handle) in self.tables.trees.iter() {
             if !matches!(tree, Tree::Current(_)) || handle.lsm().tombstone_count() < TOMBSTONES_MIN
             {
                 continue;
             }
             let version = handle.lsm().current_version();
-            for (keys, count) in version.iter_tables().flat_map(long_deletions) {
-                self.pass(*tree, &keys, count, None);
+            let runs = version.iter_tables().flat_map(|it| long_deletions(it, &mut search_budget));
+            for (keys, count) in runs {
+                if budget.get() == 0 {
+                    return;
+                }
+                self.pass(*tree, &keys, count, &budget);
             }
         }
     }
 
     /// Scans a run of `count` deleted keys, which notes its empty ranges.
-    fn pass(
-        &self,
-        tree: Tree,
-        keys: &RangeInclusive<Bytes>,
-        count: usize,
-        budget: Option<&Cell<usize>>,
-    ) {
-        let source = TreeSource { view: self, tree, reads_values: false, budget };
+    fn pass(&self, tree: Tree, keys: &RangeInclusive<Bytes>, count: usize, budget: &Cell<usize>) {
+        let source = TreeSource { view: self, tree, reads_values: false, budget: Some(budget) };
         let range = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
         // The tables may have any number of live keys in between.
         deleted_ranges::scan(source, range, Direction::Forward).take(count).for_each(drop);
@@ -98,12 +102,19 @@ impl LsmView {
 }
 
 /// The long runs of tombstones in a table that has many, with their lengths.
-fn long_deletions(table: &Table) -> Vec<(RangeInclusive<Bytes>, usize)> {
+fn long_deletions(table: &Table, budget: &mut usize) -> Vec<(RangeInclusive<Bytes>, usize)> {
     let mut found = Vec::new();
-    if table.tombstone_count() * ENTRIES_PER_TOMBSTONE_MAX < table.metadata.item_count {
+    if *budget == 0
+        || table.tombstone_count() * ENTRIES_PER_TOMBSTONE_MAX < table.metadata.item_count
+    {
         return found;
     }
-    let mut rest = table.scan().into_iter().flatten().map_while(Result::ok).fuse();
+    let entries = table.scan().into_iter().flatten().map_while(Result::ok);
+    let within_budget = entries.take_while(|it| {
+        *budget = budget.saturating_sub(1 + (it.key.user_key.len() + it.value.len()) / ENTRY_BYTES);
+        *budget > 0
+    });
+    let mut rest = within_budget.fuse();
     while let Some(first) = rest.find(|it| it.is_tombstone()) {
         let run = rest.by_ref().take_while(|it| it.is_tombstone());
         if let Some((last, count @ LONG_DELETION_MIN..)) = run.zip(2..).last() {
@@ -177,5 +188,34 @@ impl ReadView for LsmView {
             }
             Ok((key, head))
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::tables::Tables;
+    use crate::engine::{LsmOptions, WriteBatch};
+
+    #[test]
+    fn recovery_of_deleted_ranges_ends_with_its_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let tables = Tables::open(dir.path(), &LsmOptions::default()).unwrap();
+        let tree = Tree::Current(atoll_base::KeyspaceId(1));
+        for (count, value) in [(1, Some(Bytes::from("v"))), (TOMBSTONES_MIN, None)] {
+            let mut batch = WriteBatch::new();
+            for number in 0..count {
+                batch.set(tree, Bytes::from(format!("{number:06}")), value.clone());
+            }
+            let memtable = Memtable::default();
+            memtable.write(batch);
+            tables.flush(None, &memtable, 0).unwrap();
+        }
+        let memtables = vec![MemtableView { memtable: Arc::default(), number: NEWEST }];
+        let view = LsmView { memtables, tables: tables.view(tables.view_stamp(), None) };
+        let before = deleted_ranges::passed_tombstones();
+        view.recover_deleted_ranges(20_000);
+        let passed = deleted_ranges::passed_tombstones() - before;
+        assert!((19_000..=20_000).contains(&passed), "{passed}");
     }
 }
