@@ -28,6 +28,7 @@ use super::free_space::{FreeSpace, is_abandoned};
 use super::lsm_errors::{error, failed};
 use super::policy::{LEVEL_RATIOS, Levels, Step};
 use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
+use super::shared_tree::{COMPACTION_WAIT, FLUSH_WAIT};
 use super::tables::{RUNS_MAX, Tables};
 use super::tree::Tree;
 use super::tree_list::StoredTree;
@@ -313,7 +314,8 @@ impl Compactor<'_> {
     /// Merging level 0 within itself needs less space, and keeps flushes going.
     fn merge_level_zero(&self, tree: &StoredTree) -> Result<()> {
         let (no_flush, first_new) = (self.exclude_flushes(), tree.lsm().next_table_id());
-        match tree.writer().compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
+        match tree.writer(FLUSH_WAIT).compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use())
+        {
             Err(error) if is_abandoned(&error) => {
                 self.tables.compactions.request_space();
                 delete_partial_tables(tree, first_new, &no_flush)
@@ -361,8 +363,9 @@ impl Compactor<'_> {
                     Arc::new(Leveled::default().with_level_ratio_policy(LEVEL_RATIOS.into()))
                 }
             };
-            let has_fitted =
-                self.compact(tree, progress, |oldest| tree.writer().compact(strategy, oldest))?;
+            let has_fitted = self.compact(tree, progress, |oldest| {
+                tree.writer(COMPACTION_WAIT).compact(strategy, oldest)
+            })?;
             if !has_fitted || tree.lsm().current_version().id() != version {
                 break;
             }
@@ -433,9 +436,9 @@ impl Compactor<'_> {
             let fragments = fragments.into_iter().map(|range| (range, LIVE_PERCENT_OF_FRAGMENTS));
             (progress.rewrites, progress.rewritten_bytes) =
                 (garbage.chain(fragments).collect(), removed);
-        } else if self
-            .compact(tree, progress, |oldest| tree.writer().major_compact(TABLE_BYTES, oldest))?
-        {
+        } else if self.compact(tree, progress, |oldest| {
+            tree.writer(COMPACTION_WAIT).major_compact(TABLE_BYTES, oldest)
+        })? {
             tree.deleted_bytes.fetch_sub(removed, Relaxed);
         }
         Ok(!progress.rewrites.is_empty())
@@ -470,7 +473,7 @@ impl Compactor<'_> {
         };
         let _no_flush = self.exclude_flushes();
         let fits = self.tables.has_room(tree) && has_space(&self.tables.space, rewrite.bytes);
-        let has_run = (fits || rewrite.bytes == 0) && rewrite.run(&tree.writer())?;
+        let has_run = (fits || rewrite.bytes == 0) && rewrite.run(&tree.writer(FLUSH_WAIT))?;
         self.tables.delete_unused_files(tree)?;
         Ok(Some(has_run))
     }

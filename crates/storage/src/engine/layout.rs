@@ -15,22 +15,31 @@ use super::tree::Tree;
 
 /// A block ends with the first pair that brings it to this size.
 const BLOCK_BYTES: u64 = 4 << 10;
-const BLOCK_BYTES_MAX: u64 = 1 << 20;
-/// Blocks stop growing when they have this many long keys. A whole index then has about 1 MiB.
+/// The default cache rejects blocks of over 1 MiB with 32 cores, and of over 512 KiB with 64.
+const BLOCK_BYTES_MAX: u64 = 256 << 10;
+/// `Meta` gets larger blocks only to avoid whole indexes, which would cost a lookup much more.
+const META_BLOCK_BYTES: u64 = 64 << 10;
+/// Blocks stop growing when they have this many of the longest keys.
 const KEYS_PER_BLOCK_MAX: u64 = 64;
 const LONG_KEY_BYTES: u64 = 512;
+const HUGE_KEY_BYTES: u64 = 2 << 10;
 /// A tree with fewer bytes of pairs with long keys has the ordinary layout.
 const LONG_PAIRS_BYTES_MIN: u64 = 4 << 20;
 /// The budget for the long keys in the indexes of a tree.
 const INDEX_BYTES: u64 = 4 << 20;
 /// `Meta` has a larger budget, because its large blocks would slow all keyspaces down.
 const META_INDEX_BYTES: u64 = 16 << 20;
+/// Indexes may take this many budgets once blocks have stopped growing.
+const BUDGETS_MAX: u64 = 4;
+/// A merge could gather the indexes of all compressed tables with huge keys in one table.
+const HUGE_INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// How a tree writes new tables. Each table can be read with any layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Layout {
-    Ordinary,
-    LongKeys { block_bytes: u64, is_index_partitioned: bool },
+pub(super) struct Layout {
+    block_bytes: u64,
+    forbids_partitions: bool,
+    forbids_compression: bool,
 }
 
 /// Pairs with long keys.
@@ -40,38 +49,64 @@ pub(super) struct LongPairs {
     /// Their bytes times the length of their keys. Divided by the size of blocks, this is the size
     /// of their index.
     weight: u64,
+    key_bytes_max: u64,
+    /// The bytes of the pairs with huge keys, and of the indexes of their tables.
+    huge_bytes: u64,
+    huge_index_bytes: u64,
+    /// The stored size of all tables, whatever their keys.
+    tree_bytes: u64,
 }
 
 impl Layout {
-    /// The layout for the tables of a tree together with the `added` pairs.
-    pub(super) fn of(tree: Tree, tables: &AnyTree, added: LongPairs) -> Self {
-        let mut pairs = added;
-        tables.current_version().iter_tables().for_each(|table| pairs.add_table(table));
-        Self::for_pairs(tree, pairs)
+    pub(super) const ORDINARY: Self =
+        Self { block_bytes: BLOCK_BYTES, forbids_partitions: false, forbids_compression: false };
+
+    /// The layout that follows this one. A change is undone only at half of the pairs that cause it.
+    pub(super) fn next(self, tree: Tree, pairs: LongPairs) -> Self {
+        let [least, most] = [1, 2].map(|factor| Self::for_pairs(tree, pairs, factor));
+        Self {
+            block_bytes: self.block_bytes.min(most.block_bytes).max(least.block_bytes),
+            forbids_partitions: least.forbids_partitions
+                || (self.forbids_partitions && most.forbids_partitions),
+            forbids_compression: least.forbids_compression
+                || (self.forbids_compression && most.forbids_compression),
+        }
     }
 
-    fn for_pairs(tree: Tree, pairs: LongPairs) -> Self {
-        if pairs.bytes < LONG_PAIRS_BYTES_MIN {
-            return Self::Ordinary;
+    /// The layout for `factor` times as many pairs.
+    fn for_pairs(tree: Tree, pairs: LongPairs, factor: u64) -> Self {
+        let (budget, preferred_max) = match tree {
+            Tree::Meta => (META_INDEX_BYTES, META_BLOCK_BYTES),
+            _ => (INDEX_BYTES, BLOCK_BYTES_MAX),
+        };
+        let wanted = (pairs.weight / budget * factor).next_power_of_two();
+        if wanted <= BLOCK_BYTES || pairs.bytes * factor < LONG_PAIRS_BYTES_MIN {
+            return Self::ORDINARY;
         }
-        let budget = if tree == Tree::Meta { META_INDEX_BYTES } else { INDEX_BYTES };
-        let wanted = (pairs.weight / budget).next_power_of_two().max(BLOCK_BYTES);
-        let key_bytes = pairs.weight / pairs.bytes;
-        let largest = (KEYS_PER_BLOCK_MAX * key_bytes).next_power_of_two().min(BLOCK_BYTES_MAX);
-        Self::LongKeys { block_bytes: wanted.min(largest), is_index_partitioned: wanted <= largest }
+        let needed = wanted / BUDGETS_MAX;
+        let largest =
+            (KEYS_PER_BLOCK_MAX * pairs.key_bytes_max).next_power_of_two().min(BLOCK_BYTES_MAX);
+        Self {
+            block_bytes: wanted.min(preferred_max).max(needed).min(largest),
+            forbids_partitions: needed > largest,
+            forbids_compression: pairs.huge_bytes * factor > pairs.tree_bytes / 2
+                || pairs.huge_index_bytes * factor > HUGE_INDEX_BYTES_MAX,
+        }
     }
 
     pub(super) fn configure(self, config: &mut Config, tree: Tree, compression: Compression) {
-        let Self::LongKeys { block_bytes, is_index_partitioned } = self else {
-            return configure_ordinary(config, tree, compression);
-        };
-        config.data_block_size_policy = BlockSizePolicy::all(block_bytes as u32);
-        config.index_block_partitioning_policy = PinningPolicy::all(is_index_partitioned);
-        config.index_block_pinning_policy = PinningPolicy::all(false);
+        configure_ordinary(config, tree, compression);
+        if self != Self::ORDINARY {
+            config.data_block_size_policy = BlockSizePolicy::all(self.block_bytes as u32);
+            config.index_block_partitioning_policy = PinningPolicy::all(!self.forbids_partitions);
+            config.index_block_pinning_policy = PinningPolicy::all(false);
+        }
         // The library ends a table by its stored size, and builds its index in memory. With
         // compression or shared prefixes, one table could have gigabytes of keys.
-        config.data_block_compression_policy = CompressionPolicy::all(CompressionType::None);
-        config.data_block_restart_interval_policy = RestartIntervalPolicy::all(1);
+        if self.forbids_compression {
+            config.data_block_compression_policy = CompressionPolicy::all(CompressionType::None);
+            config.data_block_restart_interval_policy = RestartIntervalPolicy::all(1);
+        }
     }
 }
 
@@ -103,6 +138,11 @@ impl LongPairs {
         pairs
     }
 
+    pub(super) fn with_tables(mut self, tables: &AnyTree) -> Self {
+        tables.current_version().iter_tables().for_each(|table| self.add_table(table));
+        self
+    }
+
     /// Estimates the long pairs of a table from the size of its index.
     fn add_table(&mut self, table: &Table) {
         let top_level_bytes = u64::from(table.regions.tli.size());
@@ -110,8 +150,17 @@ impl LongPairs {
         let blocks = table.metadata.data_block_count.max(1);
         let key_bytes = index_bytes / blocks;
         let top_level_key_bytes = top_level_bytes / table.metadata.index_block_count.max(1);
+        self.tree_bytes += table.metadata.file_size;
+        if key_bytes >= HUGE_KEY_BYTES {
+            self.huge_index_bytes += index_bytes;
+        }
         if key_bytes >= LONG_KEY_BYTES {
-            let uncompressed_min = index_bytes.max(blocks * BLOCK_BYTES);
+            // The index overstates the mean length of mixed keys, so the table's ends count too.
+            let ends = &table.metadata.key_range;
+            let shortest = key_bytes.min(ends.min().len().min(ends.max().len()) as u64);
+            let all_keys = table.metadata.item_count * shortest;
+            let uncompressed_min =
+                all_keys.clamp(blocks * BLOCK_BYTES, blocks * BLOCK_BYTES_MAX).max(index_bytes);
             self.add(table.metadata.file_size.max(uncompressed_min), key_bytes);
         } else if table.regions.index.is_some() && top_level_key_bytes >= 2 * LONG_KEY_BYTES {
             // A few very long keys lie among many short ones.
@@ -122,6 +171,10 @@ impl LongPairs {
     fn add(&mut self, bytes: u64, key_bytes: u64) {
         self.bytes += bytes;
         self.weight = self.weight.saturating_add(bytes * key_bytes);
+        self.key_bytes_max = self.key_bytes_max.max(key_bytes);
+        if key_bytes >= HUGE_KEY_BYTES {
+            self.huge_bytes += bytes;
+        }
     }
 }
 
@@ -129,21 +182,50 @@ impl LongPairs {
 mod tests {
     use super::*;
 
+    const KEYS: Tree = Tree::Current(atoll_base::KeyspaceId(1));
+
+    /// Long pairs in a tree of 100 GiB.
+    fn pairs(mib: u64, key_bytes: u64) -> LongPairs {
+        let mut pairs = LongPairs { tree_bytes: 100 << 30, ..LongPairs::default() };
+        pairs.add(mib << 20, key_bytes);
+        pairs
+    }
+
     #[test]
     fn blocks_grow_with_the_data_until_indexes_leave_the_memory() {
-        let layout = |mib: u64| {
-            let mut pairs = LongPairs::default();
-            pairs.add(mib << 20, 16 << 10);
-            Layout::for_pairs(Tree::Meta, pairs)
-        };
-        assert_eq!(layout(3), Layout::Ordinary);
-        for (mib, kib, is_index_partitioned) in
-            [(60, 64, true), (1024, 1024, true), (1025, 1024, false), (1 << 20, 1024, false)]
-        {
-            assert_eq!(
-                layout(mib),
-                Layout::LongKeys { block_bytes: kib << 10, is_index_partitioned }
-            );
+        for (mib, kib) in [(3, 4), (60, 64), (256, 64), (1024, 256), (1025, 256), (1 << 20, 256)] {
+            let layout = Layout::ORDINARY.next(Tree::Meta, pairs(mib, 16 << 10));
+            assert_eq!((layout.block_bytes >> 10, layout.forbids_partitions), (kib, mib > 1024));
+        }
+    }
+
+    #[test]
+    fn only_many_huge_keys_end_compression() {
+        let layout = |pairs| Layout::ORDINARY.next(KEYS, pairs);
+        assert_eq!(layout(pairs(20, 600)), Layout::ORDINARY);
+        assert!(!layout(pairs(100 << 10, 600)).forbids_compression);
+        assert!(!layout(pairs(500, 16 << 10)).forbids_compression);
+        assert!(layout(pairs(60 << 10, 16 << 10)).forbids_compression);
+        let large_indexes = LongPairs { huge_index_bytes: 65 << 20, ..pairs(500, 16 << 10) };
+        assert!(layout(large_indexes).forbids_compression);
+    }
+
+    #[test]
+    fn longest_keys_decide_how_far_blocks_grow() {
+        let mut mixed = pairs(100 << 10, 600);
+        assert_eq!(Layout::ORDINARY.next(KEYS, mixed).block_bytes, 64 << 10);
+        mixed.add(64 << 20, 16 << 10);
+        assert_eq!(Layout::ORDINARY.next(KEYS, mixed).block_bytes, BLOCK_BYTES_MAX);
+    }
+
+    #[test]
+    fn layout_stays_near_a_threshold() {
+        for mib in [4, 17, 257] {
+            let below = pairs(mib - 1, 16 << 10);
+            let layout = Layout::ORDINARY.next(KEYS, pairs(mib, 16 << 10));
+            assert_ne!(Layout::ORDINARY.next(KEYS, below), layout);
+            assert_eq!(layout.next(KEYS, below), layout);
+            assert_eq!(layout.next(KEYS, pairs(1, 16 << 10)), Layout::ORDINARY);
         }
     }
 }

@@ -9,8 +9,10 @@ use super::layout::{Layout, LongPairs};
 use super::options::Compression;
 use super::tree::Tree;
 
-/// How long a flush or compaction waits for another one, in order to change the layout.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a change of the layout waits for other handles while flushes are excluded.
+pub(super) const FLUSH_WAIT: Duration = Duration::from_millis(4);
+/// Other compactions outwait a flush. Otherwise a busy tree might never change its layout.
+pub(super) const COMPACTION_WAIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
 
 /// The library's settings can be changed only through the last handle of a tree. So threads take a
@@ -28,9 +30,13 @@ struct State {
 
 impl SharedTree {
     pub(super) fn open(mut config: Config, tree: Tree, compression: Compression) -> Result<Self> {
-        let layout = Layout::Ordinary;
+        let layout = Layout::ORDINARY;
         layout.configure(&mut config, tree, compression);
-        Ok(Self { state: Mutex::new(State { handle: config.open()?, layout }), tree, compression })
+        let state = Mutex::new(State { handle: config.open()?, layout });
+        let shared = Self { state, tree, compression };
+        // No other handle can prevent the change yet.
+        drop(shared.writer(LongPairs::default(), Duration::ZERO));
+        Ok(shared)
     }
 
     pub(super) fn handle(&self) -> AnyTree {
@@ -38,12 +44,13 @@ impl SharedTree {
     }
 
     /// A handle whose layout suits the tables and the `added` pairs. It has the previous layout if
-    /// another handle stays in use for long.
-    pub(super) fn writer(&self, added: LongPairs) -> AnyTree {
-        let until = Instant::now() + WAIT_MAX;
+    /// another handle stays in use for all of `wait`.
+    pub(super) fn writer(&self, added: LongPairs, wait: Duration) -> AnyTree {
+        let until = Instant::now() + wait;
         loop {
-            let layout = Layout::of(self.tree, &self.handle(), added);
+            let pairs = added.with_tables(&self.handle());
             let mut state = self.state();
+            let layout = state.layout.next(self.tree, pairs);
             if state.layout != layout
                 && let Some(config) = unshared_config(&mut state.handle)
             {

@@ -13,6 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
 
 use atoll_base::KeyspaceId;
 use lsm_tree::{
@@ -24,7 +25,7 @@ use super::layout::LongPairs;
 use super::lsm_errors::error;
 use super::memtable::Run;
 use super::reference::Reference;
-use super::shared_tree::SharedTree;
+use super::shared_tree::{FLUSH_WAIT, SharedTree};
 use super::table_set::{StoredEntries, TableSet};
 use super::tree::{KeyRange, Tree};
 use super::value_files::{ValueFiles, ValueStore};
@@ -103,13 +104,13 @@ impl StoredTree {
     }
 
     /// The library's tree, with the layout for a compaction.
-    pub(super) fn writer(&self) -> AnyTree {
-        self.tree.writer(LongPairs::default())
+    pub(super) fn writer(&self, wait: Duration) -> AnyTree {
+        self.tree.writer(LongPairs::default(), wait)
     }
 
     /// Durably adds a run to level 0.
     pub(super) fn ingest(&self, run: Run) -> Result<()> {
-        let writer = self.tree.writer(LongPairs::of(&run));
+        let writer = self.tree.writer(LongPairs::of(&run), FLUSH_WAIT);
         let mut table = writer.ingestion()?;
         for (key, value) in run {
             match value {
