@@ -200,7 +200,13 @@ impl SeenTokens<'_, '_> {
 
     /// Takes over a mark or floor of a shard that is merged into this one.
     pub(crate) fn absorb(&mut self, key: Vec<u8>, value: Bytes) -> Result<(), MachineError> {
-        self.raise(key, Mark::read(self.scope, value)?)
+        let mark = Mark::read(self.scope, value.clone())?;
+        if key[8] == FLOOR {
+            return self.raise(key, mark);
+        }
+        // The shards have no key in common, so a mark needs no lookup.
+        self.overlay.put(Tree::Meta, key, value);
+        self.add(&mark)
     }
 
     /// Takes a mark that a split moves to another shard out of the counts.
@@ -217,10 +223,7 @@ impl SeenTokens<'_, '_> {
         match self.mark(&key)? {
             Some(seen) if seen.token >= mark.token => return Ok(()),
             Some(seen) => mark.owner = seen.owner,
-            None => {
-                MarkCounts(self.scope).add(&mark, 1, self.overlay)?;
-                self.counters.marks += 1;
-            }
+            None => self.add(&mark)?,
         }
         self.overlay.put(Tree::Meta, key, mark.encode());
         Ok(())
@@ -229,6 +232,11 @@ impl SeenTokens<'_, '_> {
     fn delete(&mut self, key: Bytes, mark: &Mark) -> Result<(), MachineError> {
         self.overlay.delete(Tree::Meta, key);
         self.subtract(mark)
+    }
+
+    fn add(&mut self, mark: &Mark) -> Result<(), MachineError> {
+        self.counters.marks += 1;
+        MarkCounts(self.scope).add(mark, 1, self.overlay)
     }
 
     fn subtract(&mut self, mark: &Mark) -> Result<(), MachineError> {

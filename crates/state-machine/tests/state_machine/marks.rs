@@ -269,4 +269,7 @@ fn split_does_not_pass_the_marks_that_it_has_moved() {
     let work = atoll_base::work::total() - before;
     assert!(work < 500, "{work}");
     assert_eq!([&left, &right].map(|it| it.state_machine.mark_count()), [0, 1000]);
+    left.merge(1, right, Epoch(3));
+    left.check();
+    assert_eq!(left.state_machine.mark_count(), 1000);
 }
