@@ -25,6 +25,8 @@ use crate::rpc::map::Route;
 const IDLE_ROUNDS_MAX: u32 = 12;
 /// Keepalives in flight for the leases of a batch that has timed out, while their answers are prompt.
 const SINGLE_RENEWALS_AT_ONCE: usize = 64;
+/// A denial that takes so long has waited for a silent shard, and so would each step of halving.
+const SLOW_DENIAL: Duration = Duration::from_secs(1);
 
 /// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
@@ -170,17 +172,20 @@ impl LeaseKeeper {
 async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease>>) {
     let mut batches = vec![&renewals[..]];
     while let Some(batch) = batches.pop() {
+        let began = Instant::now();
         let Err(failure) = renew(&inner, batch).await else { continue };
         // The next round retries. Lease states follow from the elapsed time.
         tracing::debug!(%shard, %failure, "keepalive failed");
         let is_gone =
             |it: &&Arc<TrackedLease>| inner.map.load().catalog.has_dropped(it.home.keyspace);
         batch.iter().filter(is_gone).for_each(|tracked_lease| tracked_lease.lose());
-        if failure.code == Code::PermissionDenied && batch.len() > 1 {
-            batches.extend(batch.chunks(batch.len().div_ceil(2)));
-        }
-        if failure.code == Code::DeadlineExceeded && batch.len() > 1 {
-            renew_singly(&inner, batch).await;
+        match failure.code {
+            _ if batch.len() == 1 => {}
+            Code::PermissionDenied if began.elapsed() < SLOW_DENIAL => {
+                batches.extend(batch.chunks(batch.len().div_ceil(2)));
+            }
+            Code::PermissionDenied | Code::DeadlineExceeded => renew_singly(&inner, batch).await,
+            _ => {}
         }
     }
 }
