@@ -52,7 +52,7 @@
 //! | `leaderless` | A replica of a leaderless shard | |
 //! | `strict` | A replica of a Raft or primary-backup shard | `replica`, `members`, `reshape`, `missed_split` |
 //! | | Requests | `requests` (admission), `writes`, `reads`, `watches` |
-//! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
+//! | | Leader's timers and long polls | `timers`, `lock_waiters`, `deliveries`, `key_expiry` |
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
 //! | | Half-alive nodes | `faults`, `member_probe`, `time_correction` |
 //! | | Members that lag; other modes | `catch_up`, `snapshot`; `witness`, `quiesce` |

@@ -116,7 +116,7 @@ impl Replica {
         }
         // Holds that only the previous leader knew don't count: after a restart, deletes would
         // fill the disk further for a minute.
-        let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
+        let holds = self.timers.history.check(self.shard(), self.revision().next(), turn.now);
         if self.deleting_since.is_some_and(|before| self.revision() > before)
             && holds.is_ok()
             && self.propose_cleanup(Op::DropHistory, turn)

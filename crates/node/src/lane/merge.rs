@@ -93,7 +93,7 @@ impl Replica {
         // The events in memory lack those of the right shard.
         self.watches.reset(self.revision());
         // So do the holds on history, and the revision may have jumped.
-        self.leases.history.widen(turn.now, turn.config.maintenance.history_hold);
+        self.timers.history.widen(turn.now, turn.config.maintenance.history_hold);
     }
 
     /// Whether this replica may yet absorb a remnant from its log.

@@ -315,8 +315,8 @@ impl Lane {
             Input::CallerGone(origin) => {
                 for replica in self.replicas.values_mut() {
                     replica.watches.caller_gone(origin);
-                    replica.leases.lock_waiters.caller_gone(origin);
-                    replica.leases.deliveries.caller_gone(origin);
+                    replica.timers.lock_waiters.caller_gone(origin);
+                    replica.timers.deliveries.caller_gone(origin);
                 }
             }
             Input::Written { ticket, entries } => {

@@ -51,7 +51,7 @@ impl Lane {
         for (&shard, replica) in &mut self.replicas {
             let mut usage = replica.load.meter.measure(shard, self.turn.now);
             usage.is_leader = replica.leads();
-            usage.is_history_held = replica.leases.history.has_known(self.turn.now);
+            usage.is_history_held = replica.timers.history.has_known(self.turn.now);
             if let Some((count, state)) = replica.counted()
                 && let Some(size) = count.stored(state)
             {

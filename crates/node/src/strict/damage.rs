@@ -33,9 +33,9 @@ use atoll_state_machine::{
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
-use super::leases::Due;
 use super::replica::{Replica, ReplicaState};
 use super::skipped_work::OWN_WORK_PAUSE;
+use super::timers::Due;
 use crate::error_text::text_of;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::turn::TurnContext;
@@ -168,12 +168,12 @@ impl Replica {
             Op::ExpireKeys => self.skipped.pause(OwnWork::KeyExpiry, entry.index, now),
             Op::Lease(LeaseOp::Expire { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
-                if let Some(due) = self.leases.proposed_timer(entry.index, &op) {
-                    self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
+                if let Some(due) = self.timers.proposed_timer(entry.index, &op) {
+                    self.timers.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
                 }
             }
             _ if let Some(due) = control_timer(&op) => {
-                self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
+                self.timers.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
             }
             Op::Split(_) | Op::Merge(MergeOp::Close(_)) => {
                 self.skipped.pause(OwnWork::Reshaping, entry.index, now);

@@ -57,7 +57,7 @@ impl Replica {
     }
 
     fn give_up_watches(&mut self, turn: &mut TurnContext) {
-        self.leases.lock_waiters.leadership_lost(turn);
+        self.timers.lock_waiters.leadership_lost(turn);
         if !self.watches.is_empty() {
             atoll_base::cov_mark!("a replica without a leader gave up its watches");
             let (shard, node) = (self.shard(), turn.config.node);

@@ -3,8 +3,8 @@
 use atoll_base::Time;
 use atoll_state_machine::{BatchWriter, Command, OwnWork};
 
-use super::leases::{Due, RETRY_AFTER};
 use super::replica::Replica;
+use super::timers::{Due, RETRY_AFTER};
 use crate::turn::{BATCH_PAUSE, TurnContext, wake_for};
 
 impl Replica {
@@ -14,14 +14,14 @@ impl Replica {
             super::replica::ReplicaState::Serving(state_machine) => Some(&**state_machine),
             _ => None,
         };
-        self.leases.follow(self.led(), self.applied, state_machine, turn);
+        self.timers.follow(self.led(), self.applied, state_machine, turn);
     }
 
     /// Proposes due expiries, only in the term that started their timers (TIMER-1).
     pub(crate) fn propose_expiries(&mut self, turn: &mut TurnContext) {
-        let Some(term) = self.led().filter(|term| self.leases.term == Some(*term)) else { return };
+        let Some(term) = self.led().filter(|term| self.timers.term == Some(*term)) else { return };
         let Some(state_machine) = self.state_machine() else { return };
-        let mut all = self.leases.due(state_machine, turn.now);
+        let mut all = self.timers.due(state_machine, turn.now);
         if all.contains(&Due::Clean)
             && (turn.stream_time() >= state_machine.stream_clock() || !turn.has_compared_clocks())
             && let Some(at) =
@@ -29,11 +29,11 @@ impl Replica {
         {
             // The timer was only for reading the wall clock, which may have been set.
             all.retain(|due| *due != Due::Clean);
-            self.leases.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
+            self.timers.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
         }
         if let Some(until) = self.skipped.paused_until(OwnWork::Streams, turn.now) {
             all.retain(|due| *due != Due::Clean);
-            self.leases.rearm(&Due::Clean, Some(until), turn.now);
+            self.timers.rearm(&Due::Clean, Some(until), turn.now);
         }
         // A lease must not end while its keep-alive waits for this replica to apply entries.
         let behind = (self.applied < self.paused_through).then_some(Time::MAX);
@@ -43,7 +43,7 @@ impl Replica {
             // the delay early.
             let at = until.min(turn.now.after(BATCH_PAUSE));
             for due in all.extract_if(.., |due| *due != Due::Clean) {
-                self.leases.rearm(&due, Some(at), turn.now);
+                self.timers.rearm(&due, Some(at), turn.now);
             }
         }
         let controls = self.control_commands(&mut all, turn);
@@ -62,12 +62,12 @@ impl Replica {
             all.push(due);
         }
         match self.propose(vec![batch.finish()], turn) {
-            Ok((_, index)) => self.leases.proposed(all, index),
+            Ok((_, index)) => self.timers.proposed(all, index),
             Err(failure) => {
                 atoll_base::cov_mark!("expiries could not be proposed");
                 tracing::debug!(shard = self.shard().0, %failure, "expiry proposal rejected");
                 let at = turn.now.after(RETRY_AFTER);
-                all.iter().for_each(|due| self.leases.rearm(due, Some(at), turn.now));
+                all.iter().for_each(|due| self.timers.rearm(due, Some(at), turn.now));
             }
         }
     }

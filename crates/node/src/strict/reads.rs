@@ -20,8 +20,8 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use super::history_limits::HistoryPolicy;
-use super::leases::Leases;
 use super::paged_reads::PagedReads;
+use super::timers::Timers;
 use crate::health::{CLOCK_TOLERANCE, TimeTrust};
 use crate::pending_request::PendingRequest;
 use crate::turn::{ITEM_BYTES, ROW_BYTES, TurnContext};
@@ -292,7 +292,7 @@ impl Reads {
         &mut self,
         applied: LogIndex,
         state_machine: &StateMachine,
-        leases: &mut Leases,
+        timers: &mut Timers,
         turn: &mut TurnContext,
     ) -> bool {
         let mut has_more = false;
@@ -309,7 +309,7 @@ impl Reads {
             if turn.has_read_enough() && (what.is_locked(state_machine) || !may_read(&what, turn)) {
                 self.locked.push((caller, what));
             } else {
-                self.serve_one(caller, what, state_machine, leases, turn);
+                self.serve_one(caller, what, state_machine, timers, turn);
             }
         }
         for (index, mut group) in std::mem::take(&mut self.confirmed) {
@@ -323,7 +323,7 @@ impl Reads {
             }
             for (caller, what) in std::mem::take(&mut group.reads) {
                 match may_read(&what, turn) {
-                    true => self.serve_one(caller, what, state_machine, leases, turn),
+                    true => self.serve_one(caller, what, state_machine, timers, turn),
                     false => group.reads.push((caller, what)),
                 }
             }
@@ -348,7 +348,7 @@ impl Reads {
         caller: PendingRequest,
         mut what: ReadOp,
         state_machine: &StateMachine,
-        leases: &mut Leases,
+        timers: &mut Timers,
         turn: &mut TurnContext,
     ) {
         if let ReadOp::Revision { writers: None, .. } | ReadOp::OpenView { writers: None, .. } =
@@ -363,7 +363,7 @@ impl Reads {
             return;
         }
         self.count -= 1;
-        self.read(caller, state_machine, leases, what, Duration::ZERO, turn);
+        self.read(caller, state_machine, timers, what, Duration::ZERO, turn);
     }
 
     /// Fails reads past their deadline.
@@ -386,7 +386,7 @@ impl Reads {
         &mut self,
         caller: PendingRequest,
         state_machine: &StateMachine,
-        leases: &mut Leases,
+        timers: &mut Timers,
         what: ReadOp,
         staleness: Duration,
         turn: &mut TurnContext,
@@ -416,7 +416,7 @@ impl Reads {
                 (found.map(response), visited)
             }
             ReadOp::Coordination(question) => {
-                let body = leases.answer(caller, *question, state_machine, turn);
+                let body = timers.answer(caller, *question, state_machine, turn);
                 let visited = body.as_ref().map_or(0, |it| it.size() + listed_bytes(it));
                 (body, visited)
             }
@@ -461,7 +461,7 @@ impl Reads {
             }
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
             ReadOp::Stream(query) => {
-                return leases.deliveries.on_request(caller, query, state_machine, turn);
+                return timers.deliveries.on_request(caller, query, state_machine, turn);
             }
         };
         turn.bytes_read += visited;

@@ -17,7 +17,6 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use super::damage;
-use super::leases::Leases;
 use super::reads::Reads;
 use super::reservations::Reservations;
 use super::skipped_work::SkippedWork;
@@ -26,6 +25,7 @@ use super::state::{
     FirstCampaigns, KeyExpiry, Lagging, LeaderContact, Members, Reshaping, Retention, Unfinished,
     is_blank,
 };
+use super::timers::Timers;
 use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
@@ -79,7 +79,7 @@ pub(crate) struct Replica {
     pub(crate) watches: Watches,
     pub(crate) reservations: Reservations,
     pub(crate) leader_contact: LeaderContact,
-    pub(crate) leases: Leases,
+    pub(crate) timers: Timers,
     pub(crate) key_expiry: KeyExpiry,
     pub(crate) retention: Retention,
     pub(crate) unfinished: Unfinished,
@@ -168,7 +168,7 @@ impl Replica {
             leader_contact: LeaderContact::default(),
             peer_epoch: Epoch::ZERO,
             known_term: Default::default(),
-            leases: Leases::default(),
+            timers: Timers::default(),
             key_expiry: KeyExpiry::default(),
             retention: Retention::default(),
             unfinished: Unfinished::default(),
@@ -498,7 +498,7 @@ impl Replica {
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
             deleters.extend(deleting.map(|(caller, _)| caller.origin));
-            hold_replies(callers, replies, &mut self.leases.lock_waiters, turn);
+            hold_replies(callers, replies, &mut self.timers.lock_waiters, turn);
             if entry.kind == EntryKind::Membership {
                 membership = Some(&entry.payload);
             }
@@ -521,7 +521,7 @@ impl Replica {
         let Applied { writes, events, effects, splits } = batch.finish()?;
         let is_reshaped = state_machine.shape_index() > self.applied;
         self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
-        self.leases.hold(effects);
+        self.timers.hold(effects);
         self.written_lately += writes.byte_size() * turn.config.limits.write_weight;
         self.written_at = turn.now;
         if !deleters.is_empty() {
@@ -584,8 +584,8 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
         let has_released =
             self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
-        let has_reads = self.reads.serve(self.applied, state_machine, &mut self.leases, turn)
-            || self.leases.deliveries.has_more();
+        let has_reads = self.reads.serve(self.applied, state_machine, &mut self.timers, turn)
+            || self.timers.deliveries.has_more();
         let has_copies = self.data_peers().next().is_some();
         let on_damage = if has_copies { OnDamage::Fail } else { OnDamage::Skip };
         match self.watches.serve(state_machine, on_damage, turn) {
@@ -630,12 +630,12 @@ impl Replica {
         if due {
             self.writes.expire(turn);
             self.reads.expire(turn);
-            self.leases.lock_waiters.expire(turn);
-            self.leases.deliveries.expire(turn);
+            self.timers.lock_waiters.expire(turn);
+            self.timers.deliveries.expire(turn);
             self.expire_transfer(turn);
             self.expire_members(turn);
         }
-        let waits = self.writes.len() + self.reads.len() + self.leases.waiting() > 0
+        let waits = self.writes.len() + self.reads.len() + self.timers.waiting() > 0
             || self.transfer.is_some()
             || !self.members.callers.is_empty();
         if !waits {
@@ -659,7 +659,6 @@ impl Replica {
         }
         let incoming = self.incoming.as_ref().map(SnapshotReceiver::retry_at);
         let watches = self.state_machine().and_then(|_| self.watches.next_deadline());
-        let leases = self.leases.next_deadline();
         let campaigns = self.first_campaigns.map(|it| it.next_at);
         Time::earliest([
             self.group.core().next_deadline(),
@@ -671,7 +670,7 @@ impl Replica {
             self.lagging.next_deadline(),
             watches,
             self.leader_contact.give_up_at.filter(|_| !self.watches.is_empty()),
-            leases,
+            self.timers.next_deadline(),
             self.key_expiry.wake_at,
             self.retention.wake_at,
             self.reads.paged.next_deadline(),
@@ -766,7 +765,7 @@ impl Replica {
         self.writes.leadership_lost(None, turn);
         self.reservations.clear(turn);
         self.reads.stop(turn);
-        self.leases.stop(turn);
+        self.timers.stop(turn);
         self.watches.end_all(turn);
     }
 }

@@ -80,7 +80,7 @@ impl Replica {
         if let RequestBody::WatchCredit { watch } = request.body {
             // Never refused: it has the id of its watch, which would end twice.
             self.watches.credit(caller.origin, watch);
-            return self.leases.lock_waiters.credit(caller.origin, watch, turn);
+            return self.timers.lock_waiters.credit(caller.origin, watch, turn);
         }
         let admitted =
             self.admit(&request, turn).and_then(|()| match (&request.body, self.state_machine()) {
@@ -135,10 +135,10 @@ impl Replica {
             RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),
             RequestBody::CancelWatch { watch } => {
                 self.watches.cancel(caller.origin, watch);
-                self.leases.lock_waiters.cancel(caller.origin, watch);
+                self.timers.lock_waiters.cancel(caller.origin, watch);
                 turn.answer(caller, ResponseBody::WatchCancelled);
             }
-            // `Leases::answer` has an arm for each of these.
+            // `Timers::answer` has an arm for each of these.
             RequestBody::KeepAlive { .. }
             | RequestBody::Lease { .. }
             | RequestBody::LeaseOutside { .. }
@@ -411,7 +411,7 @@ impl Replica {
             Op::Intent(IntentOp::Prepare { part, .. })
                 if self.reads.have_waited_for(part, turn.now)
                     || self.writes.have_waited_for(part, turn.now)
-                    || self.leases.waiting_schedules.wait_for(part, turn.now) =>
+                    || self.timers.waiting_schedules.wait_for(part, turn.now) =>
             {
                 atoll_base::cov_mark!("a transaction had to wait for those before it");
                 let text = "earlier requests are waiting for keys of the transaction";
@@ -435,7 +435,7 @@ impl Replica {
             Op::CommitOnce(commit) => check_id(&commit.request),
             // A call that won't wait takes no place, so the waiters of others don't stop it.
             Op::Lock(LockOp::Acquire(acquire))
-                if self.leases.lock_waiters.len() >= turn.config.limits.requests_per_shard_max
+                if self.timers.lock_waiters.len() >= turn.config.limits.requests_per_shard_max
                     && acquire.wait != Wait::No
                     && self
                         .state_machine()
@@ -450,13 +450,13 @@ impl Replica {
             }
             Op::Lock(op) => self.state_machine().map_or(Ok(()), |it| it.check_lock_bytes(op)),
             Op::Compact { revision } if turn.disk_full.is_none() => {
-                self.leases.history.check(self.shard(), *revision, turn.now)
+                self.timers.history.check(self.shard(), *revision, turn.now)
             }
             Op::History(atoll_state_machine::HistoryOp::CompactForEtcd(revision))
                 if turn.disk_full.is_none()
                     && self.state_machine().is_some_and(|it| !it.outlasts_etcd_compactions()) =>
             {
-                self.leases.history.check(self.shard(), *revision, turn.now)
+                self.timers.history.check(self.shard(), *revision, turn.now)
             }
             _ => Ok(()),
         }
@@ -588,7 +588,7 @@ impl Replica {
                 return turn.refuse(caller, Failure::new(Code::Overloaded, text));
             }
             let age = age.unwrap_or(Duration::MAX);
-            self.reads.read(caller, state_machine, &mut self.leases, what, age, turn);
+            self.reads.read(caller, state_machine, &mut self.timers, what, age, turn);
         }
     }
 

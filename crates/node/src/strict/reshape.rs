@@ -165,7 +165,7 @@ impl Replica {
     /// A split or a step of a merge was applied in this turn.
     pub(crate) fn on_reshaped(&mut self, turn: &mut TurnContext) {
         self.members.unsettle();
-        self.leases.note_reshaped();
+        self.timers.note_reshaped();
         self.reads.paged.clear();
         let text = format!("shard {} was split or merged during the request", self.shard());
         self.reads.refuse_keyless(&Failure::new(Code::StaleEpoch, text), turn);

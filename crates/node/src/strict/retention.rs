@@ -57,13 +57,13 @@ impl Replica {
     fn follow_holds(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let state_machine = self.state_machine()?;
         if !state_machine.may_have_holds() && Some(state_machine.applied_term()) == self.led() {
-            self.leases.history.rule_out_unknown();
+            self.timers.history.rule_out_unknown();
         }
-        let next_end = self.leases.history.next_end(turn.now);
+        let next_end = self.timers.history.next_end(turn.now);
         // A merge that is in the log brings the holds of the other shard.
         let has_none = next_end.is_none() && !self.is_pending(self.reshaping.proposed);
         // A rejected proposal is repeated in a later turn.
-        if self.leases.history.has_known(turn.now) {
+        if self.timers.history.has_known(turn.now) {
             let _ = self.note_holds(true, turn);
         } else if has_none && self.state_machine()?.may_have_holds() && !self.reads.awaits_hold() {
             let _ = self.note_holds(false, turn);
@@ -106,7 +106,7 @@ impl Replica {
         let expiry = trim.next.or(expiry);
         if let Some(wanted) = trim.revision.filter(|it| *it > state_machine.compact_revision())
             && !self.is_pending(self.retention.trim_proposed)
-            && let revision = self.leases.history.limit(wanted, turn.now)
+            && let revision = self.timers.history.limit(wanted, turn.now)
             && revision > state_machine.compact_revision()
         {
             atoll_base::cov_mark!("a leader trimmed history");
@@ -135,7 +135,7 @@ impl Replica {
         revision == state_machine.revision()
             && Some(state_machine.applied_term()) == self.led()
             && turn.format.has(Feature::CompactionOfLastChange)
-            && self.leases.history.limit(revision.next(), turn.now) > revision
+            && self.timers.history.limit(revision.next(), turn.now) > revision
             && state_machine
                 .has_large_last_change(&*turn.engine.view(), LAST_CHANGE_BYTES_MAX)
                 .unwrap_or(false)

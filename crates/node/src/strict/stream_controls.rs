@@ -7,9 +7,9 @@ use atoll_base::{Time, Timestamp, injected_bug};
 use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{Op, StateMachine, StreamOp};
 
-use super::leases::{Due, RETRY_AFTER};
 use super::replica::Replica;
 use super::schedules::check_room;
+use super::timers::{Due, RETRY_AFTER};
 use crate::calendar::{Calendar, MISSED_MAX, Plan};
 use crate::turn::{TurnContext, wake_after, wake_for};
 
@@ -38,10 +38,10 @@ impl Replica {
     ) -> Vec<(Due, Op)> {
         let (mut commands, mut work, now) = (Vec::new(), 0, turn.now);
         let time = turn.stream_time();
-        self.leases.waiting_schedules.locked.retain(|_, until| now < *until);
+        self.timers.waiting_schedules.locked.retain(|_, until| now < *until);
         for timer in due.extract_if(.., |it| matches!(it, Due::Control(_))) {
             let Due::Control(id) = &timer else { continue };
-            self.leases.waiting_schedules.blocked.remove(id);
+            self.timers.waiting_schedules.blocked.remove(id);
             let Some(state_machine) = self.state_machine() else { continue };
             let next = match id.kind {
                 // A node that has heard no other clock may be wrong about the time.
@@ -62,21 +62,21 @@ impl Replica {
                 Next::Propose(op) => {
                     let op = command(id, op);
                     if turn.may_be_behind() && state_machine.begins_duration(&op) {
-                        self.leases.rearm(&timer, Some(now.after(RETRY_AFTER)), now);
+                        self.timers.rearm(&timer, Some(now.after(RETRY_AFTER)), now);
                     } else if state_machine.is_locked_for(&op) {
-                        let waiting = &mut self.leases.waiting_schedules.locked;
+                        let waiting = &mut self.timers.waiting_schedules.locked;
                         waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
-                        self.leases.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
+                        self.timers.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
                     } else {
                         commands.push((timer, op));
                     }
                 }
-                Next::LookAgain(at) => self.leases.rearm(&timer, Some(at), now),
+                Next::LookAgain(at) => self.timers.rearm(&timer, Some(at), now),
                 Next::Blocked => {
-                    self.leases.waiting_schedules.blocked.insert(id.clone());
-                    self.leases.rearm(&timer, Some(now.after(BLOCKED_POLL)), now);
+                    self.timers.waiting_schedules.blocked.insert(id.clone());
+                    self.timers.rearm(&timer, Some(now.after(BLOCKED_POLL)), now);
                 }
-                Next::Stop => self.leases.unset(&timer),
+                Next::Stop => self.timers.unset(&timer),
             }
         }
         commands

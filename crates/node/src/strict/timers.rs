@@ -113,9 +113,9 @@ struct Timer {
     at: Option<Time>,
 }
 
-/// Deadlines of one replica while it leads.
+/// The timers of one replica while it leads, and the requests and holds that end with time.
 #[derive(Default)]
-pub(crate) struct Leases {
+pub(crate) struct Timers {
     pub(crate) lock_waiters: LockWaiters,
     pub(crate) history: HistoryHolds,
     pub(crate) deliveries: Deliveries,
@@ -134,7 +134,7 @@ pub(crate) struct Leases {
     is_reshaped: bool,
 }
 
-impl Leases {
+impl Timers {
     /// Buffers the effects of applied commands until after the turn's engine write.
     pub(crate) fn hold(&mut self, effects: Vec<Effect>) {
         self.held.extend(effects);
