@@ -9,10 +9,12 @@
 //! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
+//! - [`backoff`]: the pauses between attempts.
 //! - [`work`]: counts the work of a lane's turn.
 //!
 //! Reading order: `id`, `entry`, `failure`, then the rest when needed.
 
+pub mod backoff;
 pub mod checksum;
 pub mod codec;
 pub mod cov_mark;
@@ -31,6 +33,7 @@ pub mod time;
 pub mod version_vector;
 pub mod work;
 
+pub use backoff::Backoff;
 pub use entry::{Entry, EntryKind};
 pub use failure::{Code, Failure, Happened, Retry};
 pub use feature::Feature;

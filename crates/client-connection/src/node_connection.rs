@@ -27,7 +27,7 @@ mod watch;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId};
+use atoll_base::{Backoff, Code, Epoch, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
@@ -435,13 +435,12 @@ impl Shared {
 }
 
 async fn run(shared: Arc<Shared>, link: Arc<dyn Link>) {
-    let mut rng = Rng::new(random());
-    let mut failures = 0_u32;
+    let mut backoff = Backoff::new(Duration::from_millis(20), RECONNECT_MAX, random());
     loop {
         let began = Instant::now();
         let failure = match connect(&shared, &*link).await {
             Ok(connection) => {
-                failures = 0;
+                backoff.reset();
                 shared.go_up(began.elapsed());
                 tracing::debug!(address = %shared.address, "connected");
                 serve(&shared, connection).await
@@ -449,11 +448,7 @@ async fn run(shared: Arc<Shared>, link: Arc<dyn Link>) {
             Err(failure) => failure,
         };
         tracing::debug!(address = %shared.address, %failure, "disconnected");
-        failures += 1;
-        let full = Duration::from_millis(10) * (1 << failures.min(10));
-        let pause = full.min(RECONNECT_MAX).as_millis() as u64;
-        let jittered = Duration::from_millis(pause / 2 + rng.below(pause / 2 + 1));
-        shared.go_down(failure, jittered);
+        shared.go_down(failure, backoff.pause());
         shared.needed().await;
     }
 }

@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
+use atoll_base::backoff::{doubled, with_jitter};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 
 /// Redirections that are followed without waiting.
@@ -110,7 +111,8 @@ impl RetryPolicy {
         if redirected && attempts.redirected <= REDIRECTIONS_AT_ONCE {
             return Decision::Retry { wait: Duration::ZERO, target };
         }
-        let full = if budget.withdraw() { self.backoff(attempts.failed) } else { self.backoff_max };
+        let grown = doubled(self.backoff_min, attempts.failed - 1, self.backoff_max);
+        let full = if budget.withdraw() { grown } else { self.backoff_max };
         let mut wait = with_jitter(full, rng);
         if let Retry::After(asked) = failure.retry {
             wait = wait.max(asked);
@@ -120,18 +122,6 @@ impl RetryPolicy {
         }
         Decision::Retry { wait, target }
     }
-
-    /// The exponential wait of this attempt, without jitter.
-    fn backoff(&self, failed: u32) -> Duration {
-        let doublings = failed.saturating_sub(1).min(16);
-        self.backoff_min.saturating_mul(1 << doublings).min(self.backoff_max)
-    }
-}
-
-/// Between half of and the full wait.
-fn with_jitter(full: Duration, rng: &mut Rng) -> Duration {
-    let half = u64::try_from(full.as_nanos() / 2).unwrap_or(u64::MAX / 2);
-    Duration::from_nanos(half + rng.below(half + 1))
 }
 
 fn target(failure: &Failure) -> Target {

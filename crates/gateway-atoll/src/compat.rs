@@ -16,7 +16,7 @@ use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId};
 use atoll_client::{Client, Keyspace};
 use atoll_cluster::plan::can_split;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody, ShardRequest};
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::driver::NodeContext;
 use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp, TxnStep};
 use bytes::Bytes;
@@ -42,7 +42,7 @@ impl OldClients {
     /// Writes the policies to the catalog. Runs until it is aborted.
     pub async fn run(self) {
         let mut pending = self.pending.subscribe();
-        let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
+        let mut backoff = backoff::up_to(RETRY_PAUSE_MAX);
         while let Ok(ids) = pending.wait_for(|ids| !ids.is_empty()).await.map(|ids| ids.clone()) {
             for id in ids {
                 match self.stop_splits(id).await {
@@ -52,7 +52,7 @@ impl OldClients {
                     }
                     Err(failure) => {
                         tracing::debug!(%failure, "automatic splits are turned off later");
-                        backoff.wait().await;
+                        tokio::time::sleep(backoff.pause()).await;
                     }
                 }
             }

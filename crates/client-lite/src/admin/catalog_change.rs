@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use atoll_api::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{
-    ClientId, Code, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Revision, Sequence,
-    ShardId,
+    Backoff, ClientId, Code, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Revision,
+    Sequence, ShardId,
 };
 use atoll_client_connection::ids::random;
 use atoll_cluster::auth::AuthChange;
@@ -27,7 +27,7 @@ use crate::rpc::call::{Where, unexpected};
 use crate::rpc::catalog_watcher::wait_for_revision;
 
 /// The longest pause of a change that conflicts with concurrent ones.
-const CONFLICT_PAUSE_MS_MAX: u64 = 1000;
+const CONFLICT_PAUSE_MAX: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the creation of a keyspace waits for a node whose link is down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -48,13 +48,13 @@ async fn replan<T, F: Future<Output = Result<Option<T>, Failure>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, Failure> {
     let mut attempts: u64 = 0;
+    let mut backoff = Backoff::new(Duration::from_millis(5), CONFLICT_PAUSE_MAX, random());
     loop {
         if let Some(done) = attempt().await? {
             return Ok(done);
         }
         attempts += 1;
-        let longest_ms = (5 * attempts * attempts).min(CONFLICT_PAUSE_MS_MAX);
-        let pause = Duration::from_millis(random() % longest_ms);
+        let pause = backoff.pause_after_conflict();
         if Instant::now() + pause + RETRY_PAUSE >= deadline {
             let text = format!("the catalog changed concurrently in each of {attempts} attempts");
             return Err(Failure::new(Code::Overloaded, text));

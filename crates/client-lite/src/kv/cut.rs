@@ -15,8 +15,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Inner, Where};
+use crate::rpc::conflicts::ConflictRetries;
 use crate::rpc::keys::Keys;
 
 /// A shard with the name of its keyspace.
@@ -29,7 +29,7 @@ pub(crate) struct Cut {
     shards: Vec<NamedShard>,
     rounds: SnapshotRounds,
     requests: Vec<(usize, RequestBody)>,
-    backoff: Backoff,
+    retries: ConflictRetries,
     /// When to give up on shards that keep moving; cleared by a complete round.
     moved_deadline: Option<Instant>,
     /// What differed in the last two rounds.
@@ -47,14 +47,14 @@ impl Cut {
         }
         let shards = client.shards_of(&keyspaces, deadline).await?;
         let (rounds, requests) = rounds_of(&shards);
-        let (client, backoff) = (client.clone(), Backoff::new());
+        let (client, retries) = (client.clone(), ConflictRetries::new());
         Ok(Self {
             client,
             keyspaces,
             shards,
             rounds,
             requests,
-            backoff,
+            retries,
             moved_deadline: None,
             changed: None,
         })
@@ -103,7 +103,7 @@ impl Cut {
             Progress::Failed(failure) if failure.code == Code::StaleEpoch => {
                 self.release();
                 let deadline = *self.moved_deadline.get_or_insert(deadline);
-                self.backoff.pause(&inner, failure, deadline).await?;
+                self.retries.pause(&inner, failure, deadline).await?;
                 self.shards = self.client.shards_of(&self.keyspaces, deadline).await?;
                 (self.rounds, self.requests) = rounds_of(&self.shards);
             }

@@ -22,8 +22,8 @@ use super::fan_out::fan_out;
 use super::keyspace::{Keyspace, is_internal};
 use super::snapshot::{Snapshot, SnapshotPart};
 use crate::client::Client;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Where, unexpected};
+use crate::rpc::conflicts::ConflictRetries;
 use crate::rpc::keys::Keys;
 
 /// The catalog's clock may be this far ahead of a shard's.
@@ -96,7 +96,8 @@ impl Client {
         for name in &names {
             self.keyspace(name).require_history(Feature::PastReads).await?;
         }
-        let (deadline, mut backoff, mut before) = (self.default_deadline(), Backoff::new(), None);
+        let (deadline, mut retries, mut before) =
+            (self.default_deadline(), ConflictRetries::new(), None);
         loop {
             let failure =
                 match self.ask_as_of(&names, keys, Timestamp(millis(time)), deadline).await {
@@ -117,7 +118,7 @@ impl Client {
                     Err(failure) if failure.code == Code::StaleEpoch => failure,
                     Err(failure) => return Err(failure),
                 };
-            backoff.pause(self.inner(), failure, deadline).await?;
+            retries.pause(self.inner(), failure, deadline).await?;
         }
     }
 

@@ -17,8 +17,8 @@ use super::cut::{Cut, NamedShard, delay, send};
 use super::keyspace::{Keyspace, ReadOptions};
 use super::scan::Scan;
 use crate::client::Client;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::Inner;
+use crate::rpc::conflicts::ConflictRetries;
 use crate::rpc::keys::Keys;
 use crate::rpc::map::{KeyspaceRef, replaced};
 
@@ -242,11 +242,11 @@ impl Snapshot {
     /// As [`Keyspace::get`].
     pub async fn renew(&self) -> Result<(), Failure> {
         let (inner, deadline) = (self.client.inner(), self.client.default_deadline());
-        let mut backoff = Backoff::new();
+        let mut retries = ConflictRetries::new();
         loop {
             match pin(inner, &self.held.parts, deadline).await {
                 Err(failure) if failure.code == Code::StaleEpoch => {
-                    backoff.pause(inner, failure, deadline).await?;
+                    retries.pause(inner, failure, deadline).await?;
                 }
                 pinned => return pinned,
             }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, RangePage, RangeQuery};
-use atoll_base::{Code, Epoch, Failure, Revision, Rng, ShardId};
+use atoll_base::{Backoff, Code, Epoch, Failure, Revision, ShardId};
 use atoll_client_connection::ids::random;
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{CallSpec, WatchItem, WatchStream};
@@ -59,15 +59,14 @@ type FirstKey = Option<Bytes>;
 impl CatalogWatcher {
     /// Runs until it is aborted.
     pub(crate) async fn run(self) {
-        let mut rng = Rng::new(random());
-        let mut pause = Duration::from_millis(10);
+        let mut backoff = Backoff::new(Duration::from_millis(10), PAUSE_MAX, random());
         let mut first_key = None;
         loop {
             let requested = self.inner.refreshes_requested();
             match self.load_catalog(requested, &mut first_key).await {
                 Ok(at) => {
                     self.report(requested, None);
-                    pause = Duration::from_millis(10);
+                    backoff.reset();
                     self.watch(&at, &mut first_key).await;
                 }
                 Err(failure) => {
@@ -75,9 +74,7 @@ impl CatalogWatcher {
                     first_key = None;
                     self.report(requested, Some(failure));
                     self.read_in_region().await;
-                    let half = pause.as_millis() as u64 / 2;
-                    tokio::time::sleep(Duration::from_millis(half + rng.below(half + 1))).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    tokio::time::sleep(backoff.pause()).await;
                 }
             }
         }

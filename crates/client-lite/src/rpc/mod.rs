@@ -2,10 +2,10 @@
 //!
 //! It imports nothing else of this crate. `call` is the one request loop.
 
-pub(crate) mod backoff;
 pub(crate) mod bulk;
 pub(crate) mod call;
 pub(crate) mod catalog_watcher;
+pub(crate) mod conflicts;
 pub(crate) mod keys;
 pub(crate) mod leader_search;
 pub(crate) mod map;

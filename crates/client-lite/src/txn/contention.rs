@@ -13,8 +13,8 @@ use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Senior
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Inner, Where};
+use crate::rpc::conflicts::ConflictRetries;
 
 /// A transaction reserves its keys after this many conflicts, once it is this old.
 const CONFLICTS_MIN: u32 = 3;
@@ -24,7 +24,7 @@ const AGE_MIN: Duration = Duration::from_millis(100);
 pub(super) struct Contention {
     inner: Arc<Inner>,
     began: Instant,
-    backoff: Backoff,
+    retries: ConflictRetries,
     conflicts: u32,
     last_conflict: Option<(Failure, Instant)>,
     priority: Option<Priority>,
@@ -44,11 +44,11 @@ type Keys = BTreeMap<ShardId, (PartKey, ReservedKeys)>;
 
 impl Contention {
     pub(super) fn new(inner: &Arc<Inner>) -> Self {
-        let (inner, began, backoff) = (Arc::clone(inner), Instant::now(), Backoff::new());
+        let (inner, began, retries) = (Arc::clone(inner), Instant::now(), ConflictRetries::new());
         Self {
             inner,
             began,
-            backoff,
+            retries,
             conflicts: 0,
             last_conflict: None,
             priority: None,
@@ -70,7 +70,7 @@ impl Contention {
         let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
         self.priority = Some(Priority { inner, seniority, keys });
         // Others wait from now on.
-        self.backoff.shorten();
+        self.retries.shorten();
     }
 
     /// Leaves the keys reserved until their time is over, or until the next try releases them.
@@ -103,7 +103,7 @@ impl Contention {
             let began = Timestamp(began.as_millis() as u64);
             self.begin_priority(Seniority { began, number: random() });
         }
-        self.backoff.pause(&self.inner, failure, deadline).await?;
+        self.retries.pause(&self.inner, failure, deadline).await?;
         if let Some(priority) = &self.priority {
             // The keys must not change while the next attempt reads them.
             priority.renew(None, deadline).await;

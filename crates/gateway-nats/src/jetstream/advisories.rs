@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::Failure;
 use atoll_cluster::subjects::ADVISORY_PREFIX;
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::driver::{Clock, Event, Subjects};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -63,7 +63,7 @@ impl Advisories {
     /// Publishes an advisory whenever a message of the consumer has used up its deliveries.
     /// Returns when no message is in its last delivery. A wake brings the next check forward.
     pub(super) async fn report_used_up(&self, consumer: &Consumer, wakes: &mut mpsc::Receiver<()>) {
-        let mut backoff = Backoff::up_to(CHECK_INTERVAL_MAX);
+        let mut backoff = backoff::up_to(CHECK_INTERVAL_MAX);
         loop {
             let _ = wakes.try_recv();
             let next = self.check(consumer).await;
@@ -76,7 +76,7 @@ impl Advisories {
                 }
                 Err(failure) if !is_gone(&failure) => {
                     tracing::debug!(%failure, "used-up deliveries could not be reported");
-                    backoff.wait().await;
+                    sleep(backoff.pause()).await;
                 }
                 Ok(None) | Err(_) => return,
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_base::{Failure, Feature};
 use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::diagnostics::Requester;
 use atoll_runtime::mutex::lock;
 use bytes::Bytes;
@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Starts the dispatchers for this node's subscriptions, until it is dropped.
 pub(crate) async fn bind_subscriptions(node: Arc<Dispatchers>) {
     let mut users = node.ctx.catalog.auth.subscribe();
-    let mut backoff = Backoff::up_to(RETRY_INTERVAL);
+    let mut backoff = backoff::up_to(RETRY_INTERVAL);
     loop {
         let subjects = tokio::select! {
             subjects = node.ctx.subjects.next_lookups() => subjects,
@@ -44,7 +44,7 @@ pub(crate) async fn bind_subscriptions(node: Arc<Dispatchers>) {
             Err(failure) => {
                 tracing::debug!(%failure, "push consumers could not be looked up");
                 subjects.iter().for_each(|it| node.ctx.subjects.lookups.add(it));
-                backoff.wait().await;
+                tokio::time::sleep(backoff.pause()).await;
             }
         }
     }

@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Rng};
+use atoll_base::{Backoff, Code, Failure, Rng};
 use atoll_client::Message;
 use atoll_client::pull::{Acks, Scanned, Seen, Sent, TAKEN_MAX, Verdict};
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::driver::Copies;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -110,7 +110,7 @@ impl Dispatcher {
     ) -> Self {
         Self {
             rng: Rng::new(node.ctx.node.0),
-            backoff: Backoff::up_to(RETRY_INTERVAL),
+            backoff: backoff::up_to(RETRY_INTERVAL),
             node,
             consumer,
             inputs,
@@ -247,7 +247,7 @@ impl Dispatcher {
         }
         if !is_gone {
             tracing::debug!(%failure, "a JetStream consumer could not be served");
-            let pause = self.backoff.wait();
+            let pause = sleep(self.backoff.pause());
             self.wait(Wait::Work, pause).await;
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Revision, ShardId};
 use atoll_cluster::auth::{AuthMode, MODE_KEY};
 use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody, ShardRequest};
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::driver::LocalCaller;
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
@@ -152,11 +152,11 @@ impl Access {
 async fn until_read<F: Future<Output = Result<ResponseBody, Failure>>>(
     get: impl Fn() -> F,
 ) -> Revision {
-    let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
+    let mut backoff = backoff::up_to(RETRY_PAUSE_MAX);
     loop {
         if let Ok(ResponseBody::Get { kv, .. }) = get().await {
             return kv.map_or(Revision::ZERO, |kv| kv.mod_revision);
         }
-        backoff.wait().await;
+        tokio::time::sleep(backoff.pause()).await;
     }
 }

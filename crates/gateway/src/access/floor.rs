@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::auth::Auth;
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use tokio::sync::watch;
 
 const FILE: &str = "auth-revision";
@@ -37,7 +37,7 @@ impl Floor {
 
     /// Stores each new revision.
     pub(super) async fn follow(&self, mut view: watch::Receiver<Option<Arc<Auth>>>) {
-        let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
+        let mut backoff = backoff::up_to(RETRY_PAUSE_MAX);
         let mut stored = self.revision;
         loop {
             let seen = view.borrow_and_update().as_ref().map(|auth| auth.revision.0);
@@ -46,7 +46,7 @@ impl Floor {
                 let written = tokio::task::spawn_blocking(move || write(&folder, revision)).await;
                 if let Err(error) = written.map_err(io::Error::other).flatten() {
                     tracing::warn!(%error, "write of {FILE} in the data folder failed");
-                    backoff.wait().await;
+                    tokio::time::sleep(backoff.pause()).await;
                     continue;
                 }
                 stored = seen;

@@ -19,7 +19,7 @@ use super::cleanup::sweep;
 use super::input::{PreparedJob, log_text};
 use super::limits::JobLimits;
 use super::slot::{Slot, remove_file};
-use crate::backoff::Backoff;
+use crate::backoff;
 use crate::spawn::{Scope, spawn_in};
 
 /// How long the claims of a node outlive it.
@@ -93,7 +93,7 @@ impl<'a> Worker<'a> {
 
     /// Runs tasks until the keyspace of jobs is dropped. Attempts continue while it is unavailable.
     pub(super) async fn run(mut self) {
-        let mut backoff = Backoff::up_to(RETRY_INTERVAL);
+        let mut backoff = backoff::up_to(RETRY_INTERVAL);
         loop {
             let Err(failure) = self.turn().await else {
                 backoff.reset();
@@ -103,7 +103,7 @@ impl<'a> Worker<'a> {
                 return;
             }
             tracing::debug!(%failure, "can't watch jobs");
-            backoff.wait().await;
+            tokio::time::sleep(backoff.pause()).await;
         }
     }
 
@@ -277,7 +277,7 @@ impl<'a> Worker<'a> {
             remove_file(&running.job, running.task, running.claim);
         }
         let claim = (running.task, running.number, running.claim);
-        let mut backoff = Backoff::up_to(RETRY_INTERVAL);
+        let mut backoff = backoff::up_to(RETRY_INTERVAL);
         loop {
             let state = self.feed.jobs().get(id);
             let txn = state.and_then(|state| plan::end_attempt((id, state), claim, &outcome));
@@ -294,7 +294,7 @@ impl<'a> Worker<'a> {
                 Ok(false) => {}
                 Err(failure) => {
                     tracing::debug!(%failure, job = id.0, "can't record an attempt's result");
-                    backoff.wait().await;
+                    tokio::time::sleep(backoff.pause()).await;
                 }
             }
             while let Err(failure) = self.feed.reload().await {
@@ -302,7 +302,7 @@ impl<'a> Worker<'a> {
                     return;
                 }
                 tracing::debug!(%failure, "jobs can't be read");
-                backoff.wait().await;
+                tokio::time::sleep(backoff.pause()).await;
             }
         }
     }

@@ -10,7 +10,7 @@ use atoll_base::{ClusterFormat, Failure, Incarnation, ShardId};
 use atoll_client::{Client, NodeRecord, when};
 use atoll_cluster::catalog::{Founding, Record, RecordKey};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_runtime::backoff::Backoff;
+use atoll_runtime::backoff;
 use atoll_runtime::config::{Member, NodeConfig};
 use atoll_runtime::driver::{LocalCaller, NodeContext};
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
@@ -49,14 +49,14 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
         return;
     }
-    let mut backoff = Backoff::up_to(RETRY_AFTER);
+    let mut backoff = backoff::up_to(RETRY_AFTER);
     let mut timeout = PAUSE;
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
         if known.join_revision() != ctx.join_revision() {
             // The record is another folder's: the view is stale, or this node stops (FOUND-4).
-            backoff.wait().await;
+            tokio::time::sleep(backoff.pause()).await;
             continue;
         }
         if is_current(&known, member, nats) && known.founding() == ctx.founding() {
@@ -68,7 +68,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             continue;
         }
         match correct(ctx, client, known, (member, nats), timeout).await {
-            Ok(false) => backoff.wait().await,
+            Ok(false) => tokio::time::sleep(backoff.pause()).await,
             Ok(true) => {
                 let at = &member.client;
                 tracing::info!(client = %at, peer = %member.peer, "registered in the catalog");
@@ -77,7 +77,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             Err(failure) => {
                 tracing::info!(%failure, "this node's address is not in the catalog yet");
                 timeout = TIMEOUT_MAX.min(timeout * 2);
-                backoff.wait().await;
+                tokio::time::sleep(backoff.pause()).await;
             }
         }
     }
@@ -87,7 +87,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
 async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
     let record = member.record(ctx.founding()).with_nats_address(nats);
     let record = record.with_join_revision(ctx.join_revision());
-    let mut backoff = Backoff::up_to(PAUSE);
+    let mut backoff = backoff::up_to(PAUSE);
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
@@ -96,7 +96,7 @@ async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
             }
             Err(failure) => {
                 tracing::warn!(%failure, "the cluster can't be joined yet");
-                backoff.wait().await;
+                tokio::time::sleep(backoff.pause()).await;
             }
         }
     }

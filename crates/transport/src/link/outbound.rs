@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, NodeId, Rng};
+use atoll_base::{Backoff, ClusterFormat, NodeId};
 use atoll_replica::PeerMessage;
 use atoll_wire::peer_v1::{Hello, PeerFrame};
 use bytes::{Bytes, BytesMut};
@@ -367,8 +367,7 @@ impl Drop for Owner {
 impl Owner {
     async fn run(mut self) {
         let seed = (self.identity.node.0 << 32) ^ self.to.0 ^ u64::from(std::process::id());
-        let mut rng = Rng::new(seed);
-        let mut pause = self.settings.backoff_min;
+        let mut backoff = Backoff::new(self.settings.backoff_min, self.settings.backoff_max, seed);
         let mut reported = String::new();
         loop {
             if let Traffic::Bulk(queue) = self.traffic.clone()
@@ -400,7 +399,7 @@ impl Owner {
                 });
             }
             if began.elapsed() > self.settings.backoff_max {
-                pause = self.settings.backoff_min;
+                backoff.reset();
             }
             // Log only when the reason changes, not on every attempt.
             let text = error.to_string();
@@ -410,12 +409,10 @@ impl Owner {
                     "peer link is down, connecting again");
                 reported = text;
             }
-            let jitter = Duration::from_nanos(rng.below(pause.as_nanos() as u64 / 2));
             tokio::select! {
-                () = tokio::time::sleep(pause / 2 + jitter) => {}
+                () = tokio::time::sleep(backoff.pause()) => {}
                 _ = self.stop.wait_for(|stop| *stop) => return,
             }
-            pause = (pause * 2).min(self.settings.backoff_max);
         }
     }
 

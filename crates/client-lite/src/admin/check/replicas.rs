@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::KeyRange;
-use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role};
+use atoll_base::{Backoff, Code, Failure, KeyspaceId, NodeId, Role};
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::scrub::{CheckOutcome, ScrubPosition, ScrubRequest, ScrubResponse, right_hash};
 use atoll_cluster::{Descriptor, Protocol, RequestBody};
@@ -46,7 +46,8 @@ impl ClusterCheck {
         keyspace: KeyspaceId,
         key: &Bytes,
     ) -> Result<Option<Bytes>, Failure> {
-        let (mut deadline, mut rebuilt, mut pause) = (None, BTreeSet::new(), PAUSE);
+        let (mut deadline, mut rebuilt) = (None, BTreeSet::new());
+        let mut backoff = Backoff::new(PAUSE, 20 * PAUSE, 0);
         loop {
             let map = self.client.inner().map.load_full();
             let mut shards = map.catalog.shards_in(keyspace, b"", None);
@@ -75,8 +76,7 @@ impl ClusterCheck {
                 self.conclude(shard, &found, right, &rebuilt);
                 return Ok(range.end);
             }
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(20 * PAUSE);
+            tokio::time::sleep(backoff.full_pause()).await;
         }
     }
 

@@ -14,7 +14,7 @@ use atoll_cluster::plan::region::set_region;
 use atoll_node::Input;
 use atoll_state_machine::Op;
 
-use crate::backoff::Backoff;
+use crate::backoff;
 use crate::config::NodeConfig;
 use crate::driver::catalog::Readiness;
 use crate::driver::node_context::NodeContext;
@@ -62,7 +62,7 @@ async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Clien
             both
         }))
     };
-    let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
+    let mut backoff = backoff::up_to(RETRY_PAUSE_MAX);
     loop {
         match ctx.catalog.with(plan) {
             Ok(None) if readiness.changed().await.is_err() => return,
@@ -80,7 +80,7 @@ async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Clien
                 }
             }
         }
-        backoff.wait().await;
+        tokio::time::sleep(backoff.pause()).await;
     }
 }
 

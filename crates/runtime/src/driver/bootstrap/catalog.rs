@@ -8,7 +8,7 @@ use atoll_cluster::RequestBody;
 use atoll_cluster::plan::{BootstrapNode, bootstrap_with_founding};
 use atoll_state_machine::{Command, Op};
 
-use crate::backoff::Backoff;
+use crate::backoff;
 use crate::driver::node_context::{LocalCaller, NodeContext};
 
 /// Timeout of one attempt.
@@ -23,7 +23,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
         return;
     }
     let mut readiness = ctx.catalog.readiness();
-    let mut backoff = Backoff::up_to(PAUSE);
+    let mut backoff = backoff::up_to(PAUSE);
     loop {
         let ready = match readiness.wait_for(|r| r.is_bootstrapped || r.leads_system).await {
             Ok(ready) => *ready,
@@ -48,7 +48,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
             }
             Err(failure) => {
                 tracing::debug!(%failure, "bootstrap failed, will retry");
-                backoff.wait().await;
+                tokio::time::sleep(backoff.pause()).await;
             }
         }
     }

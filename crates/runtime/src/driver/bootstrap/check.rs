@@ -26,7 +26,7 @@ use atoll_transport::Tls;
 use atoll_transport::link::{self, IsNew, ask_founding};
 use tokio::task::JoinSet;
 
-use crate::backoff::Backoff;
+use crate::backoff;
 use crate::config::{Member, NodeConfig};
 use crate::driver::node_context::{LocalCaller, NodeContext};
 use crate::spawn::{Scope, spawn_in};
@@ -76,7 +76,7 @@ pub(crate) async fn check_bootstrap(
     let me = config.node_id;
     let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
     let mut client: Option<Client> = None;
-    let mut backoff = Backoff::up_to(PAUSE);
+    let mut backoff = backoff::up_to(PAUSE);
     let mut rounds = 0_u32;
     loop {
         let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
@@ -99,7 +99,7 @@ pub(crate) async fn check_bootstrap(
             );
         }
         rounds = rounds.wrapping_add(1);
-        backoff.wait().await;
+        tokio::time::sleep(backoff.pause()).await;
     }
 }
 

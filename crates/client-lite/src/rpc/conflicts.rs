@@ -2,31 +2,29 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, Rng};
+use atoll_base::{Backoff, Code, Failure, Happened};
 use atoll_client_connection::ids::random;
 use tokio::time::Instant;
 
 use crate::rpc::call::Inner;
 
-/// Maximum backoff after a conflict, in milliseconds.
-const PAUSE_MS_MAX: u64 = 50;
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Exponential backoff with jitter between the attempts of one transaction.
-pub(crate) struct Backoff {
+/// Counts the attempts of one transaction, and ends them at its deadline.
+pub(crate) struct ConflictRetries {
     attempts: u32,
-    /// How often the pause has doubled.
-    doublings: u32,
-    rng: Rng,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl ConflictRetries {
     pub(crate) fn new() -> Self {
-        Self { attempts: 0, doublings: 0, rng: Rng::new(random()) }
+        Self { attempts: 0, backoff: Backoff::new(2 * PAUSE_MIN, PAUSE_MAX, random()) }
     }
 
     /// Starts again with the shortest pause.
     pub(crate) fn shorten(&mut self) {
-        self.doublings = 0;
+        self.backoff.reset();
     }
 
     /// Waits after an attempt that had no effect; fails when there is no time for another one.
@@ -37,9 +35,7 @@ impl Backoff {
         deadline: Instant,
     ) -> Result<(), Failure> {
         self.attempts += 1;
-        self.doublings += 1;
-        let pause_ms = self.rng.below((1 << self.doublings.min(16)).min(PAUSE_MS_MAX)) + 1;
-        let pause = Duration::from_millis(pause_ms);
+        let pause = PAUSE_MIN + self.backoff.pause_after_conflict();
         if Instant::now() + pause >= deadline {
             let (attempts, why) = (self.attempts, failure.message);
             let text = format!("transaction gave up after {attempts} attempts: {why}");
