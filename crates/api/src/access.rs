@@ -1,10 +1,10 @@
 //! Which keys a transaction or another command reads and writes.
 
-use atoll_base::{Code, Failure, LeaseId};
+use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
-use crate::description::Target;
+use crate::description::{StepTarget, Target};
 use crate::query::{KeyEnd, overlap};
 use crate::reply::Reply;
 use crate::resource::Resource;
@@ -23,18 +23,13 @@ pub fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     for compare in &txn.compares {
         each(Access::Read, &compare.key, &compare.end);
     }
-    for step in txn.then.iter().chain(&txn.otherwise) {
-        match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
-                each(Access::Write, &put.key, &KeyEnd::Single)
-            }
-            TxnStep::Increment(it) => each(Access::Write, &it.key, &KeyEnd::Single),
-            TxnStep::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
-            // Past revisions are immutable and need no lock.
-            TxnStep::Range(query) if query.at.is_some() => {}
-            TxnStep::Range(query) => each(Access::Read, &query.start, &query.end),
-            TxnStep::Txn(inner) => accesses(inner, each),
-            TxnStep::Stream(_) => {}
+    for step in txn.own_steps() {
+        // Past revisions are immutable and need no lock.
+        let is_past = matches!(step, TxnStep::Range(query) if query.at.is_some());
+        if let Some(inner) = step.nested() {
+            accesses(inner, each);
+        } else if let Some((access, start, end)) = step.keys().filter(|_| !is_past) {
+            each(access, start, end);
         }
     }
 }
@@ -47,14 +42,6 @@ pub fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
         Target::Txn(txn) => accesses(txn, each),
         Target::Shard | Target::Part(_) | Target::Name(_) | Target::Stream(_) => {}
     }
-}
-
-/// The leases that a part's puts attach keys to.
-pub fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
-    part.then.iter().filter_map(|step| match step {
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.lease,
-        _ => None,
-    })
 }
 
 impl Op {
@@ -80,13 +67,11 @@ impl Op {
 
 impl TxnOp {
     fn may_return(&self, key: &[u8]) -> bool {
-        self.then.iter().chain(&self.otherwise).any(|step| match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.prev_kv && put.key == key,
-            TxnStep::Increment(it) => it.key == key,
-            TxnStep::Delete(it) => it.prev_kv && it.end.contains(&it.key, key),
-            TxnStep::Range(query) => !query.count_only && query.end.contains(&query.start, key),
-            TxnStep::Txn(inner) => inner.may_return(key),
-            TxnStep::Stream(_) => false,
+        self.any_step(|step| match step.describe().target {
+            StepTarget::Set(own) => step.describe().needs_read && own == key,
+            StepTarget::Delete(it) => it.prev_kv && it.end.contains(&it.key, key),
+            StepTarget::Range(query) => !query.count_only && query.end.contains(&query.start, key),
+            StepTarget::Stream(_) | StepTarget::Txn(_) => false,
         })
     }
 

@@ -193,37 +193,18 @@ impl TxnOp {
     #[must_use]
     pub fn first_key(&self) -> Option<&Bytes> {
         let compare = self.compares.first().map(|compare| &compare.key);
-        let mut steps = self.then.iter().chain(&self.otherwise);
-        compare.or_else(|| {
-            steps.find_map(|step| match step {
-                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
-                TxnStep::Increment(increment) => Some(&increment.key),
-                TxnStep::Delete(delete) => Some(&delete.key),
-                TxnStep::Range(query) => Some(&query.start),
-                TxnStep::Txn(inner) => inner.first_key(),
-                TxnStep::Stream(step) => Some(step.stream()),
-            })
-        })
+        compare.or_else(|| self.own_steps().find_map(TxnStep::first_key))
     }
 
     pub(crate) fn counts_keys(&self) -> bool {
-        let mut steps = self.then.iter().chain(&self.otherwise);
         self.compares.iter().any(|compare| matches!(compare.target, CompareTarget::Count(_)))
-            || steps.any(|step| matches!(step, TxnStep::Txn(inner) if inner.counts_keys()))
+            || self.own_steps().filter_map(TxnStep::nested).any(Self::counts_keys)
     }
 
     /// Whether either branch has a stream step, including in nested transactions.
     #[must_use]
     pub fn has_stream_steps(&self) -> bool {
-        self.then.iter().chain(&self.otherwise).any(|step| match step {
-            TxnStep::Stream(_) => true,
-            TxnStep::Txn(inner) => inner.has_stream_steps(),
-            TxnStep::Put(_)
-            | TxnStep::ExpiringPut(..)
-            | TxnStep::Increment(_)
-            | TxnStep::Delete(_)
-            | TxnStep::Range(_) => false,
-        })
+        self.any_step(|step| step.on_stream().is_some())
     }
 }
 

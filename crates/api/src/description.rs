@@ -4,6 +4,7 @@
 //! and do not match on [`Op`](crate::Op). The table in `description/table.rs` describes every
 //! command. See `docs/design/adding-a-command.md`.
 
+mod step;
 mod table;
 
 use atoll_base::{ClusterFormat, Failure, Feature, LeaseId};
@@ -15,6 +16,7 @@ use crate::lock_op::Guard;
 use crate::pull_op::Conditional;
 use crate::resource::Resource;
 use crate::stream_op::NewMessage;
+pub use step::{StepDescription, StepTarget};
 
 /// The properties of one command, from [`Op::describe`](crate::Op::describe).
 #[derive(Clone, Debug)]

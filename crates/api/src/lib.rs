@@ -70,7 +70,7 @@ pub use command::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
     DeleteOp, GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
 };
-pub use description::{Description, Proposer, Right, Space, Target, Waits};
+pub use description::{Description, Proposer, Right, Space, StepTarget, Target, Waits};
 pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
 pub use history_op::{HistoryLimits, HistoryOp, ShardHistory};

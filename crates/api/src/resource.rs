@@ -29,8 +29,7 @@ impl Resource {
     pub fn held_by(part: &TxnOp, guards: &[Guard]) -> Vec<Self> {
         let mut all = Self::changed_by_txn(part);
         all.extend(guards.iter().map(|guard| Self::Lock(guard.lock.clone(), guard.token)));
-        for step in &part.then {
-            let TxnStep::Stream(step) = step else { continue };
+        for step in part.then.iter().filter_map(TxnStep::on_stream) {
             all.push(Self::Stream(stream_home(step.stream())));
             if let Some(delivery) = step.delivery() {
                 all.push(Self::Workers(delivery.stream.clone(), delivery.consumer.clone()));
@@ -51,20 +50,11 @@ impl Resource {
     /// The resources that a transaction may change, in either branch.
     pub fn changed_by_txn(txn: &TxnOp) -> Vec<Self> {
         let mut all = Vec::new();
-        for step in txn.then.iter().chain(&txn.otherwise) {
-            match step {
-                TxnStep::Stream(StreamStep::Publish { stream, .. }) => {
-                    all.push(Self::Tail(stream.clone()))
-                }
-                TxnStep::Stream(step) => all.extend(step.delivery().cloned().map(Self::Delivery)),
-                TxnStep::Txn(inner) => all.extend(Self::changed_by_txn(inner)),
-                TxnStep::Put(_)
-                | TxnStep::ExpiringPut(..)
-                | TxnStep::Increment(_)
-                | TxnStep::Delete(_)
-                | TxnStep::Range(_) => {}
-            }
-        }
+        txn.for_each_step(|step| match step.on_stream() {
+            Some(StreamStep::Publish { stream, .. }) => all.push(Self::Tail(stream.clone())),
+            Some(settle) => all.extend(settle.delivery().cloned().map(Self::Delivery)),
+            None => {}
+        });
         all
     }
 }

@@ -18,7 +18,7 @@ use atoll_cluster::plan::can_split;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_runtime::backoff;
 use atoll_runtime::driver::NodeContext;
-use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp, TxnStep};
+use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp};
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -166,14 +166,8 @@ fn op_depends_on_boundaries(op: &Op) -> bool {
 
 /// Whether a split could divide the transaction. Nested ones and streams count as several keys.
 pub(super) fn has_several_keys(txn: &TxnOp) -> bool {
-    let steps = txn.then.iter().chain(&txn.otherwise).map(|step| match step {
-        TxnStep::Increment(increment) => Some(&increment.key),
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
-        TxnStep::Delete(delete) => (delete.end == KeyEnd::Single).then_some(&delete.key),
-        TxnStep::Range(query) => (query.end == KeyEnd::Single).then_some(&query.start),
-        TxnStep::Txn(_) | TxnStep::Stream(_) => None,
-    });
-    let compares = txn.compares.iter().map(|it| (it.end == KeyEnd::Single).then_some(&it.key));
-    let mut keys = compares.chain(steps);
+    let single = |key, end: &KeyEnd| (*end == KeyEnd::Single).then_some(key);
+    let steps = txn.own_steps().map(|it| it.keys().and_then(|(_, key, end)| single(key, end)));
+    let mut keys = txn.compares.iter().map(|it| single(&it.key, &it.end)).chain(steps);
     keys.next().is_some_and(|first| first.is_none() || keys.any(|key| key != first))
 }

@@ -15,7 +15,8 @@ use atoll_gateway::deadline::request_timeout;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
 use atoll_state_machine::{
-    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
+    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
+    stream_home,
 };
 use atoll_transport::call::{
     check_steps, decode_delete, decode_increment, decode_leaderless, decode_put_op, decode_range,
@@ -189,16 +190,15 @@ async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
 
 /// The key by which a transaction is routed.
 fn first_key(op: &TxnOp) -> Option<Bytes> {
-    let step = |step: &TxnStep| match step {
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(put.key.clone()),
-        TxnStep::Increment(increment) => Some(increment.key.clone()),
-        TxnStep::Delete(delete) => Some(delete.key.clone()),
-        TxnStep::Range(query) => Some(query.start.clone()),
-        TxnStep::Stream(step) => Some(stream_home(step.stream())),
-        TxnStep::Txn(inner) => first_key(inner),
+    let step = |step: &TxnStep| match step.describe().target {
+        StepTarget::Set(_) | StepTarget::Delete(_) | StepTarget::Range(_) => {
+            step.first_key().cloned()
+        }
+        StepTarget::Stream(step) => Some(stream_home(step.stream())),
+        StepTarget::Txn(inner) => first_key(inner),
     };
     let compared = op.compares.first().map(|c| c.key.clone());
-    compared.or_else(|| op.then.iter().chain(&op.otherwise).find_map(step))
+    compared.or_else(|| op.own_steps().find_map(step))
 }
 
 /// Builds the scan for a request. Its `limit` applies to the whole scan.

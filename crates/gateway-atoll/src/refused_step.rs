@@ -77,13 +77,10 @@ impl Part {
     /// The forms in which a shard may have got the step.
     fn as_sent(&self, step: &TxnStep, catalog: &Catalog) -> Vec<TxnStep> {
         let streams = catalog.partitioned();
-        let choices = match step {
-            // A message without a key, a subject or an id goes to any partition.
-            TxnStep::Stream(StreamStep::Publish { stream, .. }) => {
-                streams.visible(self.keyspace, stream).map_or(1, |it| it.count)
-            }
-            _ => 1,
-        };
+        // A message without a key, a subject or an id goes to any partition.
+        let publish = step.on_stream().filter(|it| matches!(it, StreamStep::Publish { .. }));
+        let stream = publish.and_then(|it| streams.visible(self.keyspace, it.stream()));
+        let choices = stream.map_or(1, |it| it.count);
         let own = (self.keyspace, step.clone());
         let routed = |any: u32| streams.route(&own, any.into()).ok().flatten();
         (0..choices).map(|any| routed(any).map_or_else(|| step.clone(), |it| it.1)).collect()

@@ -18,7 +18,7 @@ use atoll_base::codec::Writer;
 use atoll_base::{Failure, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, LeaderlessOp, RequestBody, ShardRequest};
 use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{Op, Space, Target, TxnOp, TxnStep};
+use atoll_state_machine::{Op, Space, Target, TxnStep};
 use atoll_storage::engine::Backlog;
 
 /// The bytes per second of a lane at the smallest backlog, and how often that is halved on the way
@@ -215,7 +215,9 @@ fn written_bytes(body: &RequestBody) -> Option<usize> {
             let it = command.op.describe();
             let has_data = match it.target {
                 Target::Put(_) | Target::Delete(_) => true,
-                Target::Txn(txn) | Target::Part(txn) => may_write(txn),
+                Target::Txn(txn) | Target::Part(txn) => {
+                    txn.any_step(|step| !matches!(step, TxnStep::Range(_) | TxnStep::Txn(_)))
+                }
                 Target::Shard | Target::Name(_) | Target::Stream(_) => {
                     it.messages.len() + it.conditional_messages.len() > 0
                         || matches!(command.op.without_user(), Op::Load(_))
@@ -235,11 +237,4 @@ fn written_bytes(body: &RequestBody) -> Option<usize> {
         },
         _ => None,
     }
-}
-
-fn may_write(txn: &TxnOp) -> bool {
-    txn.then.iter().chain(&txn.otherwise).any(|step| match step {
-        TxnStep::Txn(inner) => may_write(inner),
-        step => !matches!(step, TxnStep::Range(_)),
-    })
 }

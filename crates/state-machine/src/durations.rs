@@ -5,7 +5,7 @@ use atoll_api::control_op::ControlOp;
 use atoll_api::description::Target;
 use atoll_api::message_ttl::is_ttl_header;
 use atoll_api::pull_op::{PullOp, Verdict};
-use atoll_api::{Decision, Expiry, IntentOp, NewMessage, Op, StreamOp, StreamStep, TxnOp, TxnStep};
+use atoll_api::{Decision, Expiry, IntentOp, NewMessage, Op, StreamOp, StreamStep, TxnOp};
 use bytes::Bytes;
 
 use crate::state_machine::StateMachine;
@@ -47,14 +47,9 @@ impl StateMachine {
     }
 
     fn has_duration(&self, txn: &TxnOp) -> bool {
-        txn.then.iter().chain(&txn.otherwise).any(|step| match step {
-            TxnStep::ExpiringPut(_, expiry) => matches!(expiry, Expiry::After(_)),
-            TxnStep::Increment(increment) => increment.ttl_ms.is_some(),
-            TxnStep::Stream(StreamStep::Publish { stream, message }) => {
-                self.is_timed(stream, message)
-            }
-            TxnStep::Txn(inner) => self.has_duration(inner),
-            TxnStep::Put(_) | TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => false,
+        txn.any_step(|step| match step.on_stream() {
+            Some(StreamStep::Publish { stream, message }) => self.is_timed(stream, message),
+            Some(StreamStep::Ack(_) | StreamStep::Nak { .. }) | None => step.describe().has_ttl,
         })
     }
 

@@ -4,7 +4,7 @@ use atoll_api::refusal::lock_lost;
 use atoll_api::resource::Resource;
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
-    LockRequestState, Op, Reply, StreamOp, Target, Token, TxnOp, TxnStep, ValidTokens,
+    LockRequestState, Op, Reply, StepTarget, StreamOp, Target, Token, TxnOp, ValidTokens,
 };
 use atoll_base::{Code, EntryKind, Failure, Feature, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
@@ -245,15 +245,11 @@ fn touches<'t>(op: &'t Op, all: &mut Vec<Touched<'t>>) {
 }
 
 pub(crate) fn txn_touches<'t>(txn: &'t TxnOp, all: &mut Vec<Touched<'t>>) {
-    for step in txn.then.iter().chain(&txn.otherwise) {
-        match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => all.push(Touched::Put(&put.key)),
-            TxnStep::Increment(increment) => all.push(Touched::Put(&increment.key)),
-            TxnStep::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
-            TxnStep::Txn(txn) => txn_touches(txn, all),
-            TxnStep::Range(_) | TxnStep::Stream(_) => {}
-        }
-    }
+    txn.for_each_step(|step| match step.describe().target {
+        StepTarget::Set(key) => all.push(Touched::Put(key)),
+        StepTarget::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
+        StepTarget::Range(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => {}
+    });
 }
 
 impl StateMachine {

@@ -19,7 +19,7 @@ use crate::lock_op::{AcquireOp, LockOp};
 use crate::pull_load::PullLoad;
 use crate::pull_op::PullOp;
 use crate::resource::Resource;
-use crate::stream_op::{StreamOp, StreamStep, WorkerReport, WorkerState};
+use crate::stream_op::{StreamOp, WorkerReport, WorkerState};
 
 const LEADER_EXPIRES: Proposer = Proposer::Leader("proposes expiries");
 const LEADER_RESHAPES: Proposer = Proposer::Leader("proposes splits and merges");
@@ -506,22 +506,12 @@ impl<'a> Description<'a> {
 
 /// The feature of the first step that has one of its own.
 fn newer_steps(txn: &TxnOp) -> Option<Feature> {
-    txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
-        TxnStep::ExpiringPut(..) => Some(Feature::TtlsInTransactions),
-        TxnStep::Increment(_) => Some(Feature::Increments),
-        TxnStep::Stream(StreamStep::Nak { .. }) => Some(Feature::NaksInTransactions),
-        TxnStep::Txn(inner) => newer_steps(inner),
-        TxnStep::Put(_)
-        | TxnStep::Delete(_)
-        | TxnStep::Range(_)
-        | TxnStep::Stream(StreamStep::Publish { .. } | StreamStep::Ack(_)) => None,
-    })
+    txn.find_step(&mut |step| step.describe().feature)
 }
 
 /// Whether the transaction deletes keys and writes none.
 fn only_deletes(txn: &TxnOp) -> bool {
-    let steps = txn.then.iter().chain(&txn.otherwise);
-    let mut writes = steps.filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
+    let mut writes = txn.own_steps().filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
     writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
 }
 
@@ -563,7 +553,7 @@ impl HistoryOp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DeliveryId, StreamUpdate, Token};
+    use crate::{DeliveryId, StreamStep, StreamUpdate, Token};
 
     #[test]
     fn transaction_of_acks_alone_passes_a_full_disk() {

@@ -168,13 +168,7 @@ fn commit_part(
     deadline: Instant,
 ) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
-        let key = |step: &TxnStep| match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.clone(),
-            TxnStep::Increment(increment) => increment.key.clone(),
-            TxnStep::Delete(delete) => delete.key.clone(),
-            TxnStep::Txn(txn) => txn.first_key().cloned().unwrap_or_default(),
-            TxnStep::Range(_) | TxnStep::Stream(_) => Bytes::new(),
-        };
+        let key = |step: &TxnStep| step.first_key().cloned().unwrap_or_default();
         let (Some(first), Some(last)) = (then.first().map(key), then.last().map(key)) else {
             return Err(Failure::new(Code::InvalidArgument, "a part of a batch is empty"));
         };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{PartKey, StreamReply, TxnResult, TxnStep};
+use atoll_api::{PartKey, StepTarget, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::call::IdPool;
 use atoll_cluster::routing::LeaderSearch;
@@ -139,14 +139,11 @@ impl Inner {
 /// are known without it.
 fn without_results(plan: &Plan, txn: TxnResponse, terms: Terms<'_>) -> Outcome {
     let TxnResponse { shard, revision, succeeded, .. } = txn;
-    let result = |(_, step): &(_, TxnStep)| match step {
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) if !put.prev_kv => {
-            Some(TxnResult::Put { previous: None })
-        }
-        TxnStep::Stream(step) if step.delivery().is_some() => {
-            Some(TxnResult::Stream(StreamReply::Done))
-        }
-        _ => None,
+    let result = |(_, step): &(_, TxnStep)| match step.describe().target {
+        StepTarget::Set(_) if step.describe().needs_read => None,
+        StepTarget::Set(_) => Some(TxnResult::Put { previous: None }),
+        StepTarget::Stream(step) => step.delivery().map(|_| TxnResult::Stream(StreamReply::Done)),
+        StepTarget::Delete(_) | StepTarget::Range(_) | StepTarget::Txn(_) => None,
     };
     let steps = if succeeded { &plan.then } else { &plan.otherwise };
     match steps.iter().map(result).collect::<Option<Vec<_>>>() {

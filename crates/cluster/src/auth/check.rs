@@ -3,7 +3,7 @@
 use std::fmt;
 
 use atoll_api::{
-    Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, StreamStep, Target, TxnOp, TxnStep,
+    Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, StepTarget, Target, TxnOp, TxnStep,
     stream_home,
 };
 use atoll_base::Failure;
@@ -150,14 +150,9 @@ impl Check<'_> {
     }
 
     fn partition_op(self, op: &Op, stream: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
-        let has_keys = |txn: &TxnOp| {
-            let mut steps = txn.then.iter().chain(&txn.otherwise);
-            !txn.compares.is_empty() || steps.any(|it| !matches!(it, TxnStep::Stream(_)))
-        };
-        let consumes = |txn: &TxnOp| {
-            let mut steps = txn.then.iter().chain(&txn.otherwise);
-            steps.any(|it| matches!(it, TxnStep::Stream(it) if action_of(it) == Action::ReadWrite))
-        };
+        let has_keys =
+            |txn: &TxnOp| !txn.compares.is_empty() || txn.any_step(|it| it.on_stream().is_none());
+        let consumes = |txn: &TxnOp| txn.any_step(|it| it.describe().needs_read);
         let command = op.describe();
         self.guards(command.guards, catalog)?;
         match (command.partition_right, command.target) {
@@ -206,13 +201,15 @@ impl Check<'_> {
 
     fn txn_keys(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
-        txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.put(put),
-            TxnStep::Increment(increment) => self.key(Action::ReadWrite, &increment.key),
-            TxnStep::Delete(delete) => self.delete(delete),
-            TxnStep::Range(query) => self.keys(Action::Read, &query.start, &query.end),
-            TxnStep::Stream(step) => self.stream(action_of(step), step.stream()),
-            TxnStep::Txn(inner) => self.txn_keys(inner),
+        txn.own_steps().map(TxnStep::describe).try_for_each(|step| {
+            let change = if step.needs_read { Action::ReadWrite } else { Action::Write };
+            match step.target {
+                StepTarget::Set(key) => self.key(change, key),
+                StepTarget::Delete(delete) => self.keys(change, &delete.key, &delete.end),
+                StepTarget::Range(query) => self.keys(Action::Read, &query.start, &query.end),
+                StepTarget::Stream(step) => self.stream(change, step.stream()),
+                StepTarget::Txn(inner) => self.txn_keys(inner),
+            }
         })
     }
 
@@ -297,14 +294,6 @@ impl Check<'_> {
     /// Checks a request that needs the role `root`.
     pub fn root(self) -> Result<(), Denied> {
         if self.rights.level() > Level::User { Ok(()) } else { Err(Denied::Root) }
-    }
-}
-
-/// The token of a delivery is easy to guess, so only a user who may consume can settle one.
-fn action_of(step: &StreamStep) -> Action {
-    match step {
-        StreamStep::Publish { .. } => Action::Write,
-        StreamStep::Ack(_) | StreamStep::Nak { .. } => Action::ReadWrite,
     }
 }
 

@@ -19,14 +19,15 @@ impl Auth {
     #[doc(hidden)]
     #[must_use]
     pub fn describe_steps(&self, steps: &[Step]) -> String {
-        let change = |step: &Step| match step {
-            Step::Put(put) if put.key.starts_with(PREFIX.as_bytes()) => {
-                Some(format!("put {} ({})", put.key.escape_ascii(), self.describe_put(put)))
+        let change = |step: &Step| {
+            if let Step::Put(put) = step
+                && put.key.starts_with(PREFIX.as_bytes())
+            {
+                let what = self.describe_put(put);
+                return Some(format!("put {} ({what})", put.key.escape_ascii()));
             }
-            Step::Delete(delete) if delete.key < PREFIX_END.as_bytes() => {
-                Some(format!("delete {}", delete.key.escape_ascii()))
-            }
-            _ => None,
+            let Step::Delete(it) = step else { return None };
+            (it.key < PREFIX_END.as_bytes()).then(|| format!("delete {}", it.key.escape_ascii()))
         };
         Vec::from_iter(steps.iter().filter_map(change)).join(", ")
     }

@@ -9,7 +9,7 @@
 //! last: a check that it cuts short is never made.
 
 use atoll_api::refusal::Refusal;
-use atoll_api::{DeleteOp, Op, PutOp, Target, TxnOp, TxnStep, stream_home};
+use atoll_api::{DeleteOp, Op, PutOp, Target, stream_home};
 use atoll_base::{Code, Failure, LeaseId};
 use bytes::Bytes;
 
@@ -99,7 +99,11 @@ impl Check<'_> {
         let (command, mut leases) = (op.describe(), Vec::new());
         let lease = command.lease.filter(|_| command.attaches_to_lease);
         match command.target {
-            Target::Txn(txn) | Target::Part(txn) => of_txn(txn, &mut leases),
+            Target::Txn(txn) | Target::Part(txn) => txn.for_each_step(|step| {
+                if let Some(id) = step.describe().lease {
+                    leases.extend(step.first_key().map(|key| (key.clone(), id)));
+                }
+            }),
             Target::Put(PutOp { key, .. })
             | Target::Delete(DeleteOp { key, .. })
             | Target::Name(key) => {
@@ -109,18 +113,5 @@ impl Check<'_> {
             Target::Shard => leases.extend(lease.map(|id| (Bytes::new(), id))),
         }
         if leases.is_empty() { Ok(()) } else { self.leases(LeaseUse::Attach, leases) }
-    }
-}
-
-fn of_txn(txn: &TxnOp, leases: &mut Vec<LeaseAt>) {
-    for step in txn.then.iter().chain(&txn.otherwise) {
-        match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
-                leases.extend(put.lease.map(|id| (put.key.clone(), id)))
-            }
-            TxnStep::Txn(inner) => of_txn(inner, leases),
-            TxnStep::Increment(_) | TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {
-            }
-        }
     }
 }

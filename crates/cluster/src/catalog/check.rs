@@ -59,17 +59,14 @@ pub fn check_form(op: &Op) -> Result<(), Failure> {
 /// The transaction of a command, if it needs [`check_change`].
 #[must_use]
 pub fn change_of(op: &Op) -> Option<&TxnOp> {
-    fn is_independent(txn: &TxnOp) -> bool {
-        txn.then.iter().chain(&txn.otherwise).all(|step| match step {
-            TxnStep::Put(put) if put.key.starts_with(LOCATIONS.as_bytes()) => false,
-            TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
-            TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Delete(_) => false,
-            TxnStep::Txn(inner) => is_independent(inner),
-            TxnStep::Range(_) | TxnStep::Stream(_) => true,
-        })
-    }
+    let is_independent = |step: &TxnStep| match step {
+        TxnStep::Put(put) if put.key.starts_with(LOCATIONS.as_bytes()) => false,
+        TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
+        TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Delete(_) => false,
+        TxnStep::Range(_) | TxnStep::Stream(_) | TxnStep::Txn(_) => true,
+    };
     match op.describe().target {
-        Target::Txn(txn) if !is_independent(txn) => Some(txn),
+        Target::Txn(txn) if txn.any_step(|step| !is_independent(step)) => Some(txn),
         _ => None,
     }
 }
@@ -117,7 +114,7 @@ fn has_records(start: &[u8], end: &KeyEnd) -> bool {
 
 fn check_steps(txn: &TxnOp) -> Checked {
     let is_compared = !txn.compares.is_empty() || injected_bug!(RecordNotCompared);
-    for step in txn.then.iter().chain(&txn.otherwise) {
+    for step in txn.own_steps() {
         let (key, end) = match step {
             TxnStep::Put(put) => (&put.key, &KeyEnd::Single),
             TxnStep::ExpiringPut(put, _) => {
@@ -169,8 +166,6 @@ fn apply(
     let revision = catalog.revision().next();
     for step in if holds(&txn.compares)? { &txn.then } else { &txn.otherwise } {
         match step {
-            // `check_steps` has refused it.
-            TxnStep::Increment(_) => {}
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 let changed = catalog.put(&put.key, &put.value, revision);
                 let changed = changed.map_err(|error| refused(error.to_string()))?;
@@ -183,7 +178,8 @@ fn apply(
             // A malformed key is no record, and may be deleted.
             TxnStep::Delete(delete) => drop(catalog.delete(&delete.key, revision)),
             TxnStep::Txn(inner) => apply(catalog, inner, holds)?,
-            TxnStep::Range(_) | TxnStep::Stream(_) => {}
+            // `check_steps` has refused increments.
+            TxnStep::Increment(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
         }
     }
     Ok(())

@@ -188,15 +188,12 @@ impl PartitionedStreams {
         (parent, step): &(KeyspaceId, TxnStep),
         any: u64,
     ) -> Result<Option<(KeyspaceId, TxnStep)>, Failure> {
-        match step {
-            TxnStep::Stream(step) => Ok(self
-                .visible(*parent, step.stream())
-                .map(|it| (it.keyspace, TxnStep::Stream(it.route(step, any))))),
-            TxnStep::Txn(inner) => {
-                self.check_unused(*parent, inner, "a nested transaction").map(|()| None)
-            }
-            _ => Ok(None),
+        if let Some(inner) = step.nested() {
+            self.check_unused(*parent, inner, "a nested transaction")?;
         }
+        let Some(step) = step.on_stream() else { return Ok(None) };
+        let stream = self.visible(*parent, step.stream());
+        Ok(stream.map(|it| (it.keyspace, TxnStep::Stream(it.route(step, any)))))
     }
 
     /// Checks that a transaction that can't be routed has no step on a partitioned stream.
@@ -204,15 +201,11 @@ impl PartitionedStreams {
     /// # Errors
     /// `Unsupported`, naming the stream and `what` the transaction is.
     pub fn check_unused(&self, parent: KeyspaceId, txn: &TxnOp, what: &str) -> Result<(), Failure> {
-        txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
-            TxnStep::Stream(step) if self.visible(parent, step.stream()).is_some() => {
-                let name = step.stream().escape_ascii();
-                let text = format!("stream {name} has partitions, which {what} can't use");
-                Err(Failure::new(Code::Unsupported, text))
-            }
-            TxnStep::Txn(inner) => self.check_unused(parent, inner, what),
-            _ => Ok(()),
-        })
+        let has_partitions = |step: &&StreamStep| self.visible(parent, step.stream()).is_some();
+        let found = txn.find_step(&mut |step| step.on_stream().filter(has_partitions));
+        let Some(name) = found.map(|step| step.stream().escape_ascii()) else { return Ok(()) };
+        let text = format!("stream {name} has partitions, which {what} can't use");
+        Err(Failure::new(Code::Unsupported, text))
     }
 
     /// Checks that an ordinary stream may get this name.

@@ -1,6 +1,6 @@
 //! What the leader of the jobs keyspace checks before it proposes a write.
 
-use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, Target, TxnOp, TxnStep};
+use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, StepTarget, Target, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
 
 use super::plan::NEXT_KEY;
@@ -30,15 +30,13 @@ pub fn check_write(op: &Op) -> Result<(), Failure> {
 }
 
 fn is_step(txn: &TxnOp) -> bool {
-    txn.then.iter().chain(&txn.otherwise).all(|step| match step {
-        TxnStep::Range(_) => true,
-        _ if txn.compares.is_empty() => false,
-        TxnStep::Put(put) => is_record(put),
-        TxnStep::Delete(delete) if delete.end == KeyEnd::Single => delete.key != NEXT_KEY,
-        TxnStep::Delete(delete) => deletes_below("job/", delete) || deletes_below("input/", delete),
-        TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => {
-            false
-        }
+    txn.own_steps().all(|step| match step.describe().target {
+        StepTarget::Range(_) => true,
+        StepTarget::Set(_) | StepTarget::Delete(_) if txn.compares.is_empty() => false,
+        StepTarget::Set(_) => matches!(step, TxnStep::Put(put) if is_record(put)),
+        StepTarget::Delete(it) if it.end == KeyEnd::Single => it.key != NEXT_KEY,
+        StepTarget::Delete(it) => deletes_below("job/", it) || deletes_below("input/", it),
+        StepTarget::Txn(_) | StepTarget::Stream(_) => false,
     })
 }
 

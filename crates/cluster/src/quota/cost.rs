@@ -2,8 +2,7 @@
 
 use atoll_api::pull_op::Conditional;
 use atoll_api::{
-    CompareTarget, IntentOp, KeyEnd, Op, PutOp, Relation, Space, StreamStep, Target, TxnOp,
-    TxnStep, Write,
+    CompareTarget, IntentOp, KeyEnd, Op, PutOp, Relation, Space, Target, TxnOp, TxnStep, Write,
 };
 
 use crate::RequestBody;
@@ -118,20 +117,13 @@ fn steps(txn: &TxnOp) -> usize {
 }
 
 fn added_by(txn: &TxnOp) -> Adds {
-    let of_step = |step: &TxnStep| match step {
-        TxnStep::Put(_)
-        | TxnStep::ExpiringPut(..)
-        | TxnStep::Increment(_)
-        | TxnStep::Stream(StreamStep::Publish { .. }) => Adds::Data,
-        TxnStep::Txn(inner) => added_by(inner),
-        TxnStep::Delete(_)
-        | TxnStep::Range(_)
-        | TxnStep::Stream(StreamStep::Ack(_) | StreamStep::Nak { .. }) => Adds::Nothing,
+    let of_step = |step: &TxnStep| match step.describe().added_bytes {
+        Some(_) => Adds::Data,
+        None => step.nested().map_or(Adds::Nothing, added_by),
     };
-    let then = txn.then.iter().map(|step| match step {
-        TxnStep::Put(put) if is_replacement(txn, put) => Adds::Replacements,
-        _ => of_step(step),
-    });
+    let replaces = |step: &TxnStep| matches!(step, TxnStep::Put(put) if is_replacement(txn, put));
+    let then =
+        txn.then.iter().map(|it| if replaces(it) { Adds::Replacements } else { of_step(it) });
     then.chain(txn.otherwise.iter().map(of_step)).max().unwrap_or_default()
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use atoll_api::{
-    Compare, DeleteOp, Guard, KeyEnd, PartKey, RangeQuery, StreamStep, TxnOp, TxnStep, stream_home,
+    Compare, DeleteOp, Guard, KeyEnd, PartKey, RangeQuery, StepTarget, StreamStep, TxnOp, TxnStep,
+    stream_home,
 };
 use atoll_base::{Code, Failure, KeyspaceId, ShardId};
 use bytes::Bytes;
@@ -219,14 +220,14 @@ fn nothing_to_do() -> Failure {
 /// How much a step gains from being in the deciding shard, which locks nothing and knows its
 /// revision at once. The first step of the highest rank selects that shard.
 fn anchor_rank(step: &TxnStep, before: &TxnOp) -> u8 {
-    match step {
+    match step.describe().target {
         // Prepared, it would block every other publisher of the stream.
-        TxnStep::Stream(StreamStep::Publish { .. }) => 3,
-        TxnStep::Range(query) if before.would_stop_reads(&query.start, &query.end) => 2,
-        // Its key is likely to be hot, and a lock would make all other callers wait.
-        TxnStep::Increment(_) => 2,
-        TxnStep::Range(_) => 0,
-        _ => 1,
+        StepTarget::Stream(StreamStep::Publish { .. }) => 3,
+        StepTarget::Range(query) if before.would_stop_reads(&query.start, &query.end) => 2,
+        // A lock on a hot key would make all other callers wait.
+        StepTarget::Set(_) => 1 + u8::from(step.describe().is_hot),
+        StepTarget::Range(_) => 0,
+        StepTarget::Delete(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => 1,
     }
 }
 
@@ -253,11 +254,11 @@ fn pieces<'d>(
         let cut = cut_at_end(shard, last);
         rest.extend(cut.clone().map(|cut| (keyspace, cut, last)));
         let end = cut.map_or_else(|| last.clone(), KeyEnd::Until);
-        let piece = match step {
-            TxnStep::Delete(delete) => {
+        let piece = match step.describe().target {
+            StepTarget::Delete(delete) => {
                 TxnStep::Delete(DeleteOp { key: key.clone(), end, ..*delete })
             }
-            TxnStep::Range(query) if query.at.is_some() && !rest.is_empty() => {
+            StepTarget::Range(query) if query.at.is_some() && !rest.is_empty() => {
                 let text = format!(
                     "the range from \"{}\" reaches over several shards and can't be read at a \
                      revision: each shard counts its own",
@@ -265,10 +266,10 @@ fn pieces<'d>(
                 );
                 return Err(Failure::new(Code::Unsupported, text));
             }
-            TxnStep::Range(query) => {
+            StepTarget::Range(query) => {
                 TxnStep::Range(RangeQuery { start: key.clone(), end, ..*query })
             }
-            other => other.clone(),
+            StepTarget::Set(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => step.clone(),
         };
         pieces.push((shard.shard, key, piece));
     }
@@ -299,21 +300,11 @@ fn ranges_of<'s>(
     step: &'s TxnStep,
     ranges: &mut Vec<(KeyspaceId, Bytes, &'s KeyEnd)>,
 ) {
-    match step {
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
-            ranges.push((keyspace, put.key.clone(), &KeyEnd::Single))
-        }
-        TxnStep::Increment(it) => ranges.push((keyspace, it.key.clone(), &KeyEnd::Single)),
-        TxnStep::Delete(delete) => ranges.push((keyspace, delete.key.clone(), &delete.end)),
-        TxnStep::Range(query) => ranges.push((keyspace, query.start.clone(), &query.end)),
-        TxnStep::Stream(step) => {
-            ranges.push((keyspace, stream_home(step.stream()), &KeyEnd::Single));
-        }
-        TxnStep::Txn(txn) => {
-            ranges.extend(txn.compares.iter().map(|c| (keyspace, c.key.clone(), &c.end)));
-            let steps = txn.then.iter().chain(&txn.otherwise);
-            steps.for_each(|step| ranges_of(keyspace, step, ranges));
-        }
+    ranges.extend(step.keys().map(|(_, start, end)| (keyspace, start.clone(), end)));
+    ranges.extend(step.on_stream().map(|it| (keyspace, stream_home(it.stream()), &KeyEnd::Single)));
+    if let Some(txn) = step.nested() {
+        ranges.extend(txn.compares.iter().map(|c| (keyspace, c.key.clone(), &c.end)));
+        txn.own_steps().for_each(|step| ranges_of(keyspace, step, ranges));
     }
 }
 
@@ -328,7 +319,7 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
             let text = "keyspace system takes no transaction over several shards";
             return Err(Failure::new(Code::Unsupported, text));
         }
-        let bytes: usize = part.op.then.iter().map(bytes_of).sum();
+        let bytes: usize = part.op.then.iter().filter_map(|it| it.describe().added_bytes).sum();
         if bytes > PART_BYTES_MAX {
             let shard = part.shard;
             let text = format!(
@@ -339,13 +330,4 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-fn bytes_of(step: &TxnStep) -> usize {
-    match step {
-        TxnStep::Increment(increment) => increment.key.len(),
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
-        TxnStep::Stream(StreamStep::Publish { message, .. }) => message.cost() as usize,
-        _ => 0,
-    }
 }

@@ -21,7 +21,7 @@ use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, INTENT_BYTES_MAX, IntentOp, KeyEnd,
-    LeaseOp, LockOp, Op, Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, Wait,
+    LeaseOp, LockOp, Op, Proposer, StepTarget, StreamOp, StreamStep, Target, TxnOp, Wait,
     stream_home,
 };
 use bytes::Bytes;
@@ -472,7 +472,7 @@ impl Replica {
         }
         match command.target {
             Target::Shard => Ok(()),
-            Target::Put(put) => self.check_put(put, turn),
+            Target::Put(put) => self.check_put(&put.key, put.value.len(), turn),
             Target::Delete(delete) => self.check_range(&delete.key, &delete.end),
             Target::Txn(txn) => self.check_whole_txn(txn, turn),
             Target::Part(part) => self.check_part(part, turn),
@@ -489,10 +489,10 @@ impl Replica {
         self.check_whole_txn(part, turn)
     }
 
-    fn check_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
-        self.check_range(&put.key, &KeyEnd::Single)?;
+    fn check_put(&self, key: &[u8], value_bytes: usize, turn: &TurnContext) -> Result<(), Failure> {
+        self.check_range(key, &KeyEnd::Single)?;
         let limits = &turn.config.limits;
-        let (key, value) = (put.key.len() as u64, put.value.len() as u64);
+        let (key, value) = (key.len() as u64, value_bytes as u64);
         limit("key", "bytes", key, limits.key_bytes_max, "key_bytes_max")?;
         limit("value", "bytes", value, limits.value_bytes_max, "value_bytes_max")
     }
@@ -505,7 +505,7 @@ impl Replica {
         } else {
             (turn.config.limits.txn_parts_max, "txn_ops_max")
         };
-        limit("transaction", "compares and steps", parts(txn), max, setting)?;
+        limit("transaction", "compares and steps", txn.count_parts(), max, setting)?;
         self.check_txn(txn, 1, turn)
     }
 
@@ -517,23 +517,20 @@ impl Replica {
         for compare in &txn.compares {
             self.check_range(&compare.key, &compare.end)?;
         }
-        for step in txn.then.iter().chain(&txn.otherwise) {
-            match step {
-                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.check_put(put, turn)?,
-                TxnStep::Increment(increment) => {
-                    self.check_put(
-                        &PutOp { key: increment.key.clone(), ..PutOp::default() },
-                        turn,
-                    )?;
+        for step in txn.own_steps() {
+            match step.describe().target {
+                StepTarget::Set(key) => {
+                    let value_bytes = step.describe().added_bytes.map_or(0, |all| all - key.len());
+                    self.check_put(key, value_bytes, turn)?;
                 }
-                TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
-                TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
-                TxnStep::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,
-                TxnStep::Stream(StreamStep::Publish { stream, message }) => {
+                StepTarget::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
+                StepTarget::Range(query) => self.check_range(&query.start, &query.end)?,
+                StepTarget::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,
+                StepTarget::Stream(StreamStep::Publish { stream, message }) => {
                     self.check_stream(stream)?;
                     message.check_key()?;
                 }
-                TxnStep::Stream(step) => self.check_stream(step.stream())?,
+                StepTarget::Stream(step) => self.check_stream(step.stream())?,
             }
         }
         Ok(())
@@ -716,16 +713,6 @@ fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
     let numbers = [turn.wall.0, turn.now.0, caller.origin.0, caller.id];
     let mixed = numbers.iter().fold(turn.config.seed, |mixed, it| Rng::new(mixed ^ it).next_u64());
     LeaseId((mixed >> 1).max(1))
-}
-
-/// Compares and steps of a transaction, nested ones included.
-fn parts(txn: &TxnOp) -> u64 {
-    let steps = txn.then.iter().chain(&txn.otherwise);
-    let inner = steps.map(|step| match step {
-        TxnStep::Txn(inner) => 1 + parts(inner),
-        _ => 1,
-    });
-    txn.compares.len() as u64 + inner.sum::<u64>()
 }
 
 impl Replica {

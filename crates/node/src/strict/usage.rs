@@ -13,6 +13,7 @@ use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::report::ShardSize;
 use atoll_cluster::usage::StoredSize;
 use atoll_cluster::{Consistency, RequestBody};
+use atoll_state_machine::access::Access;
 use atoll_state_machine::{
     Event, EventKind, KeyRange, KeySize, StateMachine, Target, TxnOp, TxnStep,
 };
@@ -245,12 +246,8 @@ impl LoadSample {
 }
 
 fn first_written(txn: &TxnOp) -> Option<&Bytes> {
-    txn.then.iter().find_map(|step| match step {
-        TxnStep::Increment(increment) => Some(&increment.key),
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
-        TxnStep::Delete(delete) => Some(&delete.key),
-        _ => None,
-    })
+    let mut keys = txn.then.iter().filter_map(TxnStep::keys);
+    keys.find_map(|(access, key, _)| (access == Access::Write).then_some(key))
 }
 
 #[cfg(test)]

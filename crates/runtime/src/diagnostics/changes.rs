@@ -8,8 +8,8 @@ use atoll_cluster::{
     Catalog, Descriptor, LeaderlessOp, LeaderlessResult, RequestBody, ResponseBody,
 };
 use atoll_state_machine::{
-    IntentReply, KeyEnd, LeaseOp, LeaseReply, Op, Reply, StreamOp, Target, TxnOp, TxnResult,
-    TxnStep,
+    IntentReply, KeyEnd, LeaseOp, LeaseReply, Op, Reply, StepTarget, StreamOp, Target, TxnOp,
+    TxnResult, TxnStep,
 };
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
@@ -99,12 +99,9 @@ pub(super) fn on_purged(requester: &Requester, count: u64, keys: Option<&Keys>) 
 /// The first range that a transaction may delete, or its first key if it deletes many.
 fn deleted_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
     let has_many = (txn.then.len() + txn.otherwise.len()) as u64 >= DELETED_MIN;
-    txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
-        TxnStep::Delete(it) if has_many || it.end != KeyEnd::Single => {
-            Some(Keys::range(shard, &it.key, &it.end))
-        }
-        TxnStep::Txn(inner) => deleted_keys(shard, inner),
-        _ => None,
+    txn.own_steps().find_map(|step| {
+        let TxnStep::Delete(it) = step else { return deleted_keys(shard, step.nested()?) };
+        (has_many || it.end != KeyEnd::Single).then(|| Keys::range(shard, &it.key, &it.end))
     })
 }
 
@@ -212,10 +209,10 @@ fn describe(steps: &[TxnStep], old: &Catalog) -> Vec<Described> {
     let (mut new, revision) = (old.clone(), old.revision().next());
     for step in steps {
         // The leader of the catalog has checked the records.
-        match step {
-            TxnStep::Put(put) => _ = new.put(&put.key, &put.value, revision),
-            TxnStep::Delete(delete) => _ = new.delete(&delete.key, revision),
-            _ => {}
+        if let TxnStep::Put(put) = step {
+            _ = new.put(&put.key, &put.value, revision);
+        } else if let TxnStep::Delete(delete) = step {
+            _ = new.delete(&delete.key, revision);
         }
     }
     let mut all = describe_keyspaces(old, &new);
@@ -297,10 +294,12 @@ fn describe_shard(old: &Descriptor, new: &Descriptor) -> Option<String> {
 
 /// Names the records that the steps write.
 fn describe_records(steps: &[TxnStep], old: &Catalog) -> Option<Described> {
-    let name = |step: &TxnStep| match step {
-        TxnStep::Put(put) => Some(format!("put {}", put.key.escape_ascii())),
-        TxnStep::Delete(delete) => Some(format!("delete {}", delete.key.escape_ascii())),
-        _ => None,
+    let name = |step: &TxnStep| match step.describe().target {
+        StepTarget::Set(key) => {
+            matches!(step, TxnStep::Put(_)).then(|| format!("put {}", key.escape_ascii()))
+        }
+        StepTarget::Delete(delete) => Some(format!("delete {}", delete.key.escape_ascii())),
+        StepTarget::Range(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => None,
     };
     let users = Some(old.auth().describe_steps(steps)).filter(|text| !text.is_empty());
     let names = || Vec::from_iter(steps.iter().filter_map(name).take(EVENTS_MAX)).join(", ");

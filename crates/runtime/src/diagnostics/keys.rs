@@ -4,7 +4,7 @@ use atoll_base::ShardId;
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::description::RequestKeys;
 use atoll_cluster::{Catalog, LeaderlessOp, RequestBody};
-use atoll_state_machine::{Description, KeyEnd, LoadData, Op, Target, TxnOp, TxnStep};
+use atoll_state_machine::{Description, KeyEnd, LoadData, Op, StepTarget, Target, TxnOp, TxnStep};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
@@ -176,30 +176,22 @@ impl Summary {
 }
 
 fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
-    let step = txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
-        TxnStep::Increment(increment) => Some(Keys::key(shard, &increment.key)),
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(Keys::key(shard, &put.key)),
-        TxnStep::Delete(delete) => Some(Keys::range(shard, &delete.key, &delete.end)),
-        TxnStep::Range(query) => Some(Keys::range(shard, &query.start, &query.end)),
-        TxnStep::Stream(step) => Some(Keys::stream(shard, step.stream())),
-        TxnStep::Txn(inner) => first_keys(shard, inner),
+    let step = txn.own_steps().find_map(|step| match step.describe().target {
+        StepTarget::Set(key) => Some(Keys::key(shard, key)),
+        StepTarget::Delete(delete) => Some(Keys::range(shard, &delete.key, &delete.end)),
+        StepTarget::Range(query) => Some(Keys::range(shard, &query.start, &query.end)),
+        StepTarget::Stream(step) => Some(Keys::stream(shard, step.stream())),
+        StepTarget::Txn(inner) => first_keys(shard, inner),
     });
     step.or_else(|| txn.first_key().map(|key| Keys::key(shard, key)))
 }
 
 fn txn_bytes(txn: &TxnOp) -> usize {
-    let bytes = |step: &TxnStep| match step {
-        TxnStep::Increment(increment) => increment.key.len(),
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
-        TxnStep::Delete(delete) => delete.key.len(),
-        TxnStep::Range(query) => query.start.len(),
-        TxnStep::Stream(atoll_state_machine::StreamStep::Publish { message, .. }) => {
-            message.cost() as usize
-        }
-        TxnStep::Stream(step) => step.stream().len(),
-        TxnStep::Txn(inner) => txn_bytes(inner),
+    let bytes = |step: &TxnStep| match step.nested() {
+        Some(inner) => Some(txn_bytes(inner)),
+        None => step.describe().added_bytes.or_else(|| step.first_key().map(Bytes::len)),
     };
-    txn.then.iter().chain(&txn.otherwise).map(bytes).sum()
+    txn.own_steps().filter_map(bytes).sum()
 }
 
 /// The name of a request of a session, if it has a record. Reads of the catalog have none.

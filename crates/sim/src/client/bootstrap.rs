@@ -17,12 +17,10 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
     let nodes = initial_nodes(shell.shape.nodes);
     let mut txn = plan::bootstrap(7, &nodes).expect("the nodes have ids and addresses");
     // Use the descriptors that the nodes were bootstrapped with.
-    txn.then.retain(|step| match step {
-        TxnStep::Put(put) => !matches!(
-            Record::decode(&put.key, &put.value),
-            Ok(Some(Record::Shard(_) | Record::Next(_)))
-        ),
-        _ => true,
+    txn.then.retain(|step| {
+        let TxnStep::Put(put) = step else { return true };
+        let record = Record::decode(&put.key, &put.value);
+        !matches!(record, Ok(Some(Record::Shard(_) | Record::Next(_))))
     });
     let mut records: Vec<Record> = Vec::new();
     for descriptor in &shell.founding {

@@ -40,7 +40,7 @@ mod usage;
 
 use std::collections::BTreeSet;
 
-use atoll_api::access::{Access, accesses, accesses_of, count_ranges, leases};
+use atoll_api::access::{Access, accesses, accesses_of, count_ranges};
 use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
@@ -240,7 +240,7 @@ impl ApplyBatch<'_> {
             });
         };
         intent.leases = self.prepare_stream_steps(&mut intent.part, &mut results)?;
-        intent.leases.extend(leases(&intent.part));
+        intent.leases.extend(intent.part.then.iter().filter_map(|step| step.describe().lease));
         let own = intent.guards.iter().filter(|guard| self.is_home(guard));
         intent.leases.extend(own.filter_map(|it| self.locks.session_of(&it.lock, it.token)));
         self.intents.prepare(txn, intent, &self.kv.scope, &mut self.kv.overlay);

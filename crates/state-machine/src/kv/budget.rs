@@ -67,9 +67,9 @@ impl KvBatch<'_> {
             meter.check()?;
         }
         for step in if succeeded { &txn.then } else { &txn.otherwise } {
-            match step {
-                TxnStep::Txn(inner) => self.select(inner, meter, steps)?,
-                step => steps.push(step),
+            match step.nested() {
+                Some(inner) => self.select(inner, meter, steps)?,
+                None => steps.push(step),
             }
         }
         Ok(())
@@ -195,15 +195,10 @@ impl Sizes {
 
 /// Most transactions compare one key and then put or get it. They are not run twice.
 fn is_small(txn: &TxnOp) -> bool {
-    let is_one_key = |steps: &[TxnStep]| match steps {
-        []
-        | [
-            TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Stream(_),
-        ] => true,
-        [TxnStep::Delete(delete)] => delete.end == KeyEnd::Single,
-        [TxnStep::Range(query)] => query.end == KeyEnd::Single,
-        _ => false,
+    let is_single = |step: &TxnStep| {
+        step.nested().is_none() && step.keys().is_none_or(|(_, _, end)| *end == KeyEnd::Single)
     };
+    let is_one_key = |steps: &[TxnStep]| steps.len() <= 1 && steps.iter().all(is_single);
     txn.compares.len() <= KEYS_UNCHECKED
         && txn.compares.iter().all(|compare| compare.end == KeyEnd::Single)
         && is_one_key(&txn.then)

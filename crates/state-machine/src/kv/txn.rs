@@ -7,8 +7,8 @@ use atoll_api::command_codec::DEPTH_MAX;
 use atoll_api::compare::satisfied;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    CATALOG_TXN_PARTS_MAX, Compare, CompareTarget, KeyEnd, Reply, StreamReply, StreamStep, TxnOp,
-    TxnResult, TxnStep,
+    CATALOG_TXN_PARTS_MAX, Compare, CompareTarget, KeyEnd, Reply, StepTarget, StreamReply,
+    StreamStep, TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::{Code, Revision, ShardId};
 use atoll_storage::Direction;
@@ -101,7 +101,7 @@ impl KvBatch<'_> {
 
     /// Refuses a transaction that is too large or touches a key twice.
     fn check_form(&self, txn: &TxnOp) -> Result<(), Stop> {
-        let parts = count_parts(txn);
+        let parts = txn.count_parts();
         let is_catalog = self.scope.shard == ShardId::SYSTEM;
         let limit = if is_catalog { CATALOG_TXN_PARTS_MAX } else { self.limits.txn_parts_max };
         if parts > limit {
@@ -128,9 +128,7 @@ impl KvBatch<'_> {
         let mut all = Vec::new();
         self.check_budget(txn)?;
         self.choose(txn, &mut LookedUp::default())?.for_each(&mut |step| {
-            if let TxnStep::Stream(step) = step {
-                all.push(step.clone());
-            }
+            all.extend(step.on_stream().cloned());
             Ok(())
         })?;
         Ok(all)
@@ -164,9 +162,9 @@ impl KvBatch<'_> {
         let steps = if succeeded { &txn.then } else { &txn.otherwise };
         let mut chosen = Vec::with_capacity(steps.len());
         for step in steps {
-            chosen.push(match step {
-                TxnStep::Txn(txn) => ChosenStep::Txn(self.choose(txn, looked_up)?),
-                plain => ChosenStep::Plain(plain),
+            chosen.push(match step.nested() {
+                Some(txn) => ChosenStep::Txn(self.choose(txn, looked_up)?),
+                None => ChosenStep::Plain(step),
             });
         }
         Ok(Chosen { succeeded, steps: chosen })
@@ -269,10 +267,8 @@ impl KvBatch<'_> {
                     Some(found) => found,
                     None => self.current(&put.key)?,
                 };
-                let expires_at = match step {
-                    TxnStep::ExpiringPut(_, expiry) => Some(expiry.time(self.stamp)),
-                    _ => None,
-                };
+                let expiry = if let TxnStep::ExpiringPut(_, it) = step { Some(it) } else { None };
+                let expires_at = expiry.map(|it| it.time(self.stamp));
                 TxnResult::Put { previous: self.do_put(put.clone(), expires_at, old, changes)? }
             }
             TxnStep::Increment(it) => {
@@ -337,19 +333,7 @@ pub(crate) fn holds_in_range(
 }
 
 fn depth(txn: &TxnOp) -> u32 {
-    let inner = txn.then.iter().chain(&txn.otherwise).map(|step| match step {
-        TxnStep::Txn(inner) => depth(inner),
-        _ => 0,
-    });
-    1 + inner.max().unwrap_or(0)
-}
-
-fn count_parts(txn: &TxnOp) -> u64 {
-    let steps = txn.then.iter().chain(&txn.otherwise).map(|step| match step {
-        TxnStep::Txn(inner) => 1 + count_parts(inner),
-        _ => 1,
-    });
-    txn.compares.len() as u64 + steps.sum::<u64>()
+    1 + txn.own_steps().filter_map(TxnStep::nested).map(depth).max().unwrap_or(0)
 }
 
 /// The keys that a list of steps may set, and the ranges that it may delete.
@@ -366,21 +350,20 @@ fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
     let mut all = Touched::default();
     for step in steps {
         let mut one = Touched::default();
-        match step {
-            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => drop(one.puts.insert(&put.key)),
-            TxnStep::Increment(increment) => drop(one.puts.insert(&increment.key)),
-            TxnStep::Delete(delete) if delete.end == KeyEnd::Single => {
+        match step.describe().target {
+            StepTarget::Set(key) => drop(one.puts.insert(key)),
+            StepTarget::Delete(delete) if delete.end == KeyEnd::Single => {
                 one.deleted_keys.insert(&delete.key);
             }
-            TxnStep::Delete(delete) => one.deletes.push((&delete.key, &delete.end)),
-            TxnStep::Txn(txn) => {
+            StepTarget::Delete(delete) => one.deletes.push((&delete.key, &delete.end)),
+            StepTarget::Txn(txn) => {
                 one = touched(&txn.then)?;
                 let other = touched(&txn.otherwise)?;
                 one.puts.extend(other.puts);
                 one.deleted_keys.extend(other.deleted_keys);
                 one.deletes.extend(other.deletes);
             }
-            TxnStep::Range(_) | TxnStep::Stream(_) => {}
+            StepTarget::Range(_) | StepTarget::Stream(_) => {}
         }
         let is_twice = one.puts.iter().any(|key| all.puts.contains(key))
             || !one.puts.is_disjoint(&all.deleted_keys)

@@ -48,26 +48,22 @@ impl ApplyBatch<'_> {
         part: &mut TxnOp,
         results: &mut [TxnResult],
     ) -> Result<BTreeSet<LeaseId>, Stop> {
-        let steps = part.then.iter().filter_map(|step| match step {
-            TxnStep::Stream(step) => Some(step.clone()),
-            _ => None,
-        });
-        let steps: Vec<StreamStep> = steps.collect();
+        let steps = Vec::from_iter(part.then.iter().filter_map(TxnStep::on_stream).cloned());
         let (_, streams, step) = self.tables();
         let mut offsets = streams.check_steps(&steps, &step)?;
         let (mut replies, mut workers) = (Vec::new(), BTreeSet::new());
-        part.then.retain(|step| match step {
-            TxnStep::Stream(StreamStep::Publish { stream, .. }) => {
+        part.then.retain(|step| match step.on_stream() {
+            Some(StreamStep::Publish { stream, .. }) => {
                 let appended = offsets.get_mut(stream).and_then(Iterator::next);
                 replies.push(StreamReply::Published(appended.into_iter().collect()));
                 appended.is_some_and(|appended| !appended.duplicate)
             }
-            TxnStep::Stream(StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. }) => {
+            Some(StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. }) => {
                 replies.push(StreamReply::Done);
                 workers.extend(streams.lease_of(delivery));
                 true
             }
-            _ => true,
+            None => true,
         });
         fill(results, &mut replies.into_iter());
         Ok(workers)
@@ -77,15 +73,14 @@ impl ApplyBatch<'_> {
     pub(crate) fn resolve_stream_steps(&mut self, part: TxnOp) -> Result<(), MachineError> {
         let (_, streams, mut step) = self.tables();
         for one in part.then {
-            match one {
-                TxnStep::Stream(StreamStep::Publish { stream, message }) => {
-                    let state = streams.live(&stream).map_err(|e| late(step.scope, e.into()))?;
-                    let stored = Encoded::published(&message, state, &step);
-                    streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
-                    streams.deliver_all(&stream, &mut step)?;
-                }
-                TxnStep::Stream(other) => drop(streams.do_step(other, &mut step)?),
-                _ => {}
+            let TxnStep::Stream(one) = one else { continue };
+            if let StreamStep::Publish { stream, message } = one {
+                let state = streams.live(&stream).map_err(|e| late(step.scope, e.into()))?;
+                let stored = Encoded::published(&message, state, &step);
+                streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
+                streams.deliver_all(&stream, &mut step)?;
+            } else {
+                streams.do_step(one, &mut step)?;
             }
         }
         Ok(())
