@@ -67,6 +67,9 @@ pub struct Limits {
     pub requests_per_shard_max: usize,
     /// Soft limit on the bytes applied per shard and turn.
     pub apply_bytes_per_turn: usize,
+    /// An entry that may visit more rows is applied on another thread, and a state machine with more
+    /// records is opened there.
+    pub inline_rows_max: u64,
     /// Target size of a snapshot chunk, in bytes.
     pub snapshot_chunk_bytes: usize,
     /// A replica that lacks more than this many bytes catches up alone. Others share this amount.
@@ -123,6 +126,7 @@ impl Default for Limits {
             entry_bytes_max: 512 << 10,
             requests_per_shard_max: 16_384,
             apply_bytes_per_turn: 4 << 20,
+            inline_rows_max: 16_384,
             snapshot_chunk_bytes: 256 << 10,
             catch_up_bytes: 32 << 20,
             write_weight: 1,

@@ -9,6 +9,7 @@ use atoll_replica::PeerMessage;
 use atoll_storage::WrittenEntry;
 
 use crate::health::Health;
+use crate::offload::TaskResult;
 
 /// One input of a lane's turn.
 #[derive(Debug)]
@@ -57,6 +58,8 @@ pub enum Input {
         /// The number of the lane's request.
         request: u64,
     },
+    /// A task of `Output::tasks` has ended.
+    TaskDone(TaskResult),
     /// Old log segments can't be recycled, or their number has fallen.
     LogPinned {
         /// The shards that have to compact first, and through which indexes.

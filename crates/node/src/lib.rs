@@ -56,6 +56,7 @@
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
 //! | | Half-alive nodes | `faults`, `member_probe`, `time_correction` |
 //! | | Members that lag; other modes | `catch_up`, `snapshot`; `witness`, `quiesce` |
+//! | `offload` | Long work on another thread | with `strict::large_entries`, `lane::tasks` |
 //! | `stream_views` | The views of streams that backups read | |
 //! | `records` | A replica's records in the engine | |
 //! | | Catching up, for all protocols | `catch_ups`, `chunk_window`, `log_hold` |
@@ -75,6 +76,7 @@ mod leaderless;
 mod log_hold;
 mod meter;
 pub mod offline;
+mod offload;
 pub mod output;
 mod partners;
 mod pending_request;
@@ -92,4 +94,5 @@ pub use lane::catch_up_queue::CatchUpQueue;
 pub use lane::damaged_shards::DamagedShards;
 pub use lane::inspect::{StoredCounts, StreamReport};
 pub use lane::{Lane, catalog};
+pub use offload::{Task, TaskResult};
 pub use output::{LogWrite, Output};

@@ -11,6 +11,8 @@ use atoll_replica::PeerMessage;
 use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::LogBatch;
 
+use crate::offload::Task;
+
 /// The output of one turn. The driver drains it and reuses it for the next turn.
 #[derive(Default, Debug)]
 pub struct Output {
@@ -41,6 +43,8 @@ pub struct Output {
     /// In-sync records to write to the catalog by compare-and-set. They may be dropped: replicas
     /// repeat them.
     pub in_sync: Vec<(ShardId, InSyncRecord)>,
+    /// Long work for another thread. Run each task, and respond with `Input::TaskDone`.
+    pub tasks: Vec<Task>,
     /// A request to persist the engine. Respond with `Input::Persisted` and this number.
     pub persist: Option<u64>,
     /// A damaged file, because of which the node is to restart with a new engine.

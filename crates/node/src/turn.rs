@@ -12,7 +12,7 @@ use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::{DiskState, Sink};
-use atoll_state_machine::{Event, TimeDispute, Unsettled};
+use atoll_state_machine::{Event, KeyRange, StateMachine, TimeDispute, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;
@@ -20,6 +20,7 @@ use crate::catch_ups::CatchUps;
 use crate::config::LaneConfig;
 use crate::flow_control::FlowControl;
 use crate::health::{ClockReading, Health, TimeTrust};
+use crate::offload::{Outcome, TaskState, Tasks};
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
 use crate::stream_views::StreamViews;
@@ -56,6 +57,7 @@ pub(crate) struct TurnContext {
     pub(crate) in_sync_requests: Vec<(ShardId, InSyncRecord)>,
     /// What the turn applied should be persisted without delay.
     pub(crate) wants_persist: bool,
+    pub(crate) tasks: Tasks,
     pub(crate) scrubs: Scrubs,
     pub(crate) stream_views: StreamViews,
     pub(crate) activity: Activity,
@@ -146,6 +148,7 @@ impl TurnContext {
             in_sync: BTreeMap::new(),
             in_sync_requests: Vec::new(),
             wants_persist: false,
+            tasks: Tasks::default(),
             scrubs: Scrubs::default(),
             stream_views: StreamViews::default(),
             activity: Activity::default(),
@@ -165,6 +168,25 @@ impl TurnContext {
             disk_full: None,
             over_quota: BTreeMap::new(),
         }
+    }
+
+    /// Opens a stored state machine on another thread, if it has many records.
+    pub(crate) fn open_if_large(
+        &mut self,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        range: KeyRange,
+    ) -> Option<TaskState> {
+        let rows_max = self.config.limits.inline_rows_max;
+        if !StateMachine::has_more_records(shard, rows_max, &*self.engine) {
+            return None;
+        }
+        atoll_base::cov_mark!("a large state machine was opened on another thread");
+        let limits = self.config.limits.state_machine.clone();
+        Some(self.tasks.start(shard, move |engine| {
+            let opened = StateMachine::open(shard, keyspace, range, limits, engine)?;
+            Ok(Outcome::Opened(Box::new(opened)))
+        }))
     }
 
     pub(crate) fn set_clock(&mut self, clock: ClockReading) {

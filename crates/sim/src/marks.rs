@@ -44,6 +44,8 @@ pub const ALL: &[&str] = &[
     "a keep-alive came after the expiry was proposed",
     "a key expired",
     "a lagging follower refused to quiesce",
+    "a large entry was applied on another thread",
+    "a large state machine was opened on another thread",
     "a leader backtracked after a rejected append",
     "a leader corrected the time of its shard",
     "a leader gave up being preferred before it left",

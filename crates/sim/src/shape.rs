@@ -289,6 +289,8 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         requests_per_shard_max: *rng.pick(&[8, 64, 16_384]).expect("not empty"),
         apply_bytes_per_turn: *rng.pick(&[500, 64 << 10, 4 << 20]).expect("not empty"),
         snapshot_chunk_bytes: *rng.pick(&[300, 4 << 10, 256 << 10]).expect("not empty"),
+        // In some runs most range deletes, ends of leases, splits and merges go to another thread.
+        inline_rows_max: if seed % 13 == 7 { 1 } else { Limits::default().inline_rows_max },
         ..Limits::default()
     };
     let maintenance = Maintenance {

@@ -16,6 +16,7 @@ use crate::intent::IntentTable;
 use crate::keys;
 use crate::kv::{ChangeWriter, ENTRY_BYTES_MAX, KvBatch, Stop, TxnTimes};
 use crate::lock::LockTable;
+use crate::metered::PAIR_BYTES;
 use crate::overlay::Overlay;
 use crate::own_work::OwnWork;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX, SessionTable};
@@ -33,6 +34,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) streams: StreamTable,
     pub(crate) effects: Vec<Effect>,
     pub(crate) splits: Vec<AppliedSplit>,
+    /// What the estimates of its entries have found. Unlike the overlay's cost, it decides no reply.
+    pub(crate) estimated_rows: u64,
     /// The term of the entry that is being applied.
     pub(crate) term: Term,
     /// The commands to refuse, by their entries and their places in those.
@@ -53,6 +56,8 @@ pub struct Applied {
     pub effects: Vec<Effect>,
     /// Shards that were split off, oldest first; `writes` has their state.
     pub splits: Vec<AppliedSplit>,
+    /// Whether an event lacks its previous version, because that value is lost.
+    pub has_replaced_lost_value: bool,
 }
 
 /// Commands whose keys are prefetched together.
@@ -95,6 +100,7 @@ impl StateMachine {
             streams: take(&mut self.streams),
             effects: Vec::new(),
             splits: Vec::new(),
+            estimated_rows: 0,
             term: Term::ZERO,
             unreadable: BTreeSet::new(),
             replayed: None,
@@ -114,13 +120,13 @@ impl ApplyBatch<'_> {
     /// Whether the batch holds so much that further entries should go into another one.
     #[must_use]
     pub fn has_visited_enough(&self) -> bool {
-        self.kv.overlay.cost() >= ENTRY_BYTES_MAX / 4
+        self.cost() >= ENTRY_BYTES_MAX / 4
     }
 
     /// The bytes that the batch has visited, replaced and returned.
     #[must_use]
     pub fn cost(&self) -> u64 {
-        self.kv.overlay.cost()
+        self.kv.overlay.cost().max(self.estimated_rows * PAIR_BYTES)
     }
 
     /// Applies one entry. Pushes one reply per command, in order; none for entries that hold no
@@ -129,10 +135,40 @@ impl ApplyBatch<'_> {
     /// # Errors
     /// Any error means that the replica can't continue: drop the batch and the state machine.
     pub fn apply(&mut self, entry: &Entry, replies: &mut Vec<Reply>) -> Result<(), MachineError> {
+        self.apply_within(entry, None, replies).map(drop)
+    }
+
+    /// As [`ApplyBatch::apply`], unless the entry may visit more than `rows_max` rows. Returns whether it
+    /// was applied; otherwise the batch is unchanged.
+    ///
+    /// # Errors
+    /// As [`ApplyBatch::apply`].
+    pub fn apply_within(
+        &mut self,
+        entry: &Entry,
+        rows_max: Option<u64>,
+        replies: &mut Vec<Reply>,
+    ) -> Result<bool, MachineError> {
         let shard = self.kv.scope.shard;
         let applied = self.kv.state.applied;
         if entry.index != applied.next() {
             return Err(MachineError::OutOfOrder { shard, applied, index: entry.index });
+        }
+        let (stamp, commands) = match entry.kind {
+            EntryKind::Commands => {
+                let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
+                let batch = BatchReader::new(entry.payload.clone()).map_err(unreadable)?;
+                let stamp = (batch.stamp(), batch.dispute());
+                (Some(stamp), batch.collect::<Result<Vec<_>, _>>().map_err(unreadable)?)
+            }
+            EntryKind::Empty | EntryKind::Membership => (None, Vec::new()),
+            EntryKind::Update => {
+                let text = format!("entry {} is an update of a leaderless shard", entry.index);
+                return Err(MachineError::Inconsistent { shard, what: text });
+            }
+        };
+        if rows_max.is_some_and(|rows_max| self.is_large(&commands, rows_max)) {
+            return Ok(false);
         }
         (self.term, self.kv.changed_by) = (entry.term, self.kv.state.time());
         if entry.term != self.kv.state.term && !self.kv.shape.is_closed {
@@ -142,35 +178,20 @@ impl ApplyBatch<'_> {
         self.streams.begin_entry();
         let events_before = self.kv.events.len();
         let replies_before = replies.len();
-        match entry.kind {
-            EntryKind::Commands => {
-                let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
-                let mut batch = BatchReader::new(entry.payload.clone()).map_err(unreadable)?;
-                self.kv.take_stamp(batch.stamp(), batch.dispute());
-                let (mut commands, cost_max) =
-                    (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
-                loop {
-                    for command in batch.by_ref().take(COMMANDS_AT_ONCE) {
-                        commands.push(command.map_err(unreadable)?);
-                    }
-                    if commands.is_empty() {
-                        break;
-                    }
-                    self.kv.prefetch(&commands);
-                    for mut command in commands.drain(..) {
-                        self.kv.user = command.op.take_user();
-                        let place = (entry.index, replies.len() - replies_before);
-                        replies.push(match self.unreadable.contains(&place) {
-                            true => self.refuse_unreadable(command),
-                            false => self.command_within(cost_max, command)?,
-                        });
-                    }
-                }
-            }
-            EntryKind::Empty | EntryKind::Membership => {}
-            EntryKind::Update => {
-                let text = format!("entry {} is an update of a leaderless shard", entry.index);
-                return Err(MachineError::Inconsistent { shard, what: text });
+        if let Some((stamp, dispute)) = stamp {
+            self.kv.take_stamp(stamp, dispute);
+        }
+        let cost_max = self.kv.overlay.cost() + ENTRY_BYTES_MAX;
+        let mut commands = commands.into_iter();
+        while let Some(next) = commands.as_slice().chunks(COMMANDS_AT_ONCE).next() {
+            self.kv.prefetch(next);
+            for mut command in commands.by_ref().take(COMMANDS_AT_ONCE) {
+                self.kv.user = command.op.take_user();
+                let place = (entry.index, replies.len() - replies_before);
+                replies.push(match self.unreadable.contains(&place) {
+                    true => self.refuse_unreadable(command),
+                    false => self.command_within(cost_max, command)?,
+                });
             }
         }
         self.kv.user = None;
@@ -198,7 +219,7 @@ impl ApplyBatch<'_> {
         }
         self.kv.state.applied = entry.index;
         self.kv.state.term = entry.term;
-        Ok(())
+        Ok(true)
     }
 
     /// Ends the batch and returns its engine writes, events and effects.
@@ -237,8 +258,15 @@ impl ApplyBatch<'_> {
         state_machine.intents = intents;
         state_machine.streams = streams;
         state_machine.in_batch = false;
+        let has_replaced_lost_value = kv.overlay.has_replaced_lost_value;
         let writes = kv.overlay.into_batch(kv.scope.keyspace);
-        Ok(Applied { writes, events: kv.events, effects: self.effects, splits: self.splits })
+        Ok(Applied {
+            writes,
+            events: kv.events,
+            effects: self.effects,
+            splits: self.splits,
+            has_replaced_lost_value,
+        })
     }
 
     /// Applies a command unless its entry has used up its budget (BUDGET-2).

@@ -163,10 +163,4 @@ impl ApplyBatch<'_> {
             }
         }
     }
-
-    /// Whether an event of this batch lacks its previous version, because that value is lost.
-    #[must_use]
-    pub fn has_replaced_lost_value(&self) -> bool {
-        self.kv.overlay.has_replaced_lost_value
-    }
 }

@@ -25,12 +25,14 @@
 
 pub mod apply;
 mod check;
+mod compares;
 mod counters;
 mod damage;
 mod doubts;
 mod durations;
 mod effect;
 mod error;
+mod estimate;
 mod expiry;
 mod intent;
 mod keys;
@@ -61,6 +63,7 @@ pub mod watch;
 pub use atoll_api::*;
 
 pub use apply::{Applied, ApplyBatch};
+pub use compares::ComparesView;
 pub use damage::OnDamage;
 pub use doubts::TIME_AHEAD_MAX_MS;
 pub use effect::{Effect, LeaveReason, StreamEffect};

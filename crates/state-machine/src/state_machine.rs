@@ -34,7 +34,7 @@ use crate::state::State;
 use crate::stream::StreamTable;
 
 /// The state machine of one replica of a shard.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StateMachine {
     pub(crate) scope: Scope,
     pub(crate) limits: MachineLimits,

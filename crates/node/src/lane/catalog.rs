@@ -167,6 +167,9 @@ impl Lane {
             }
             return;
         }
+        if self.waits_for_opening(&descriptor) {
+            return;
+        }
         if self.bootstrap_replicas.is_waiting(shard) {
             return self.update_bootstrap(descriptor);
         }
@@ -187,6 +190,7 @@ impl Lane {
             (false, true) if is_witness_of_child(&descriptor, node) => self.bootstrap(descriptor),
             _ if self.waits_for_keys(&descriptor) => return,
             (false, true) if missed_bootstrap => return self.create_when_persisted(descriptor),
+            _ if self.start_opening(&descriptor) => return,
             _ => self.create(descriptor).map(|()| self.begin_child(shard)),
         };
         if let Err(e) = made {
@@ -448,7 +452,7 @@ impl Lane {
 
     /// Loads the replica's state from the engine.
     fn held(
-        &self,
+        &mut self,
         descriptor: &Descriptor,
         held: &Held,
     ) -> Result<Result<State, MachineError>, RecordsError> {
@@ -457,15 +461,18 @@ impl Lane {
             return Ok(Ok(State::Witness { applied, term }));
         }
         let (range, limits) = (held.range.clone(), self.turn.config.limits.state_machine.clone());
-        let opened = StateMachine::open(shard, descriptor.keyspace, range, limits, engine);
-        Ok(opened.map(|state_machine| State::Machine(Box::new(state_machine))))
+        let opened = match self.opening.remove(&shard).and_then(|it| it.task.into_opened()) {
+            Some(opened) => Ok(opened),
+            None => StateMachine::open(shard, descriptor.keyspace, range, limits, engine),
+        };
+        Ok(opened.map(|state_machine| State::Machine(Arc::new(state_machine))))
     }
 }
 
 /// The state of a replica in the engine.
 enum State {
     /// A replica with data.
-    Machine(Box<StateMachine>),
+    Machine(Arc<StateMachine>),
     /// A witness's last applied entry.
     Witness { applied: LogIndex, term: Term },
 }

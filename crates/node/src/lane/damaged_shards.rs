@@ -21,7 +21,7 @@ use crate::lane::Lane;
 use crate::output::Output;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::records::damage_by_shard;
-use crate::strict::damage::is_refusal;
+use crate::strict::skipped_work::is_refusal;
 
 /// After this long without a failed read, the engine is asked whether a shard's damage is still there.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);

@@ -25,6 +25,7 @@ impl Lane {
         let shard = descriptor.shard;
         let dropped = Dropped { keyspace: descriptor.keyspace, shard };
         self.waiting.remove(&shard);
+        self.opening.remove(&shard);
         if self.keyspace_drops.in_progress.contains(&dropped) {
             return;
         }

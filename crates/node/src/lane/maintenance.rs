@@ -155,7 +155,7 @@ impl Replica {
     }
 
     pub(crate) fn has_complete_snapshot(&self) -> bool {
-        self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete)
+        self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete) && !self.awaits_task()
     }
 
     /// Proposes to expire idle sessions.

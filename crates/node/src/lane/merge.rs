@@ -129,6 +129,7 @@ impl Lane {
             return Ok(());
         }
         self.waiting.remove(&shard);
+        self.opening.remove(&shard);
         self.turn.in_sync.remove(&shard);
         self.bootstrap_replicas.cancel(shard);
         // Earlier inputs of this turn may have left records of the shard.
@@ -188,8 +189,11 @@ impl Lane {
     pub(crate) fn sweep_remnants(&mut self) {
         for (shard, (merged, held)) in std::mem::take(&mut self.remnants) {
             let Some(Merge::Merged { left, absorbed_at }) = merged.merge else { continue };
+            let is_opening = self.opening.contains_key(&left);
             let left = self.replicas.get(&left);
-            if left.is_some_and(|left| left.may_absorb(absorbed_at, &held, &self.turn)) {
+            if is_opening
+                || left.is_some_and(|left| left.may_absorb(absorbed_at, &held, &self.turn))
+            {
                 self.remnants.insert(shard, (merged, held));
             } else if matches!(records::is_described(self.turn.engine.as_ref(), shard), Ok(true)) {
                 atoll_base::cov_mark!("a merged shard was deleted without being absorbed");

@@ -21,6 +21,7 @@ mod retire;
 mod split;
 mod state;
 mod stopped_log;
+mod tasks;
 mod value_repair;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,8 +33,8 @@ use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Counters;
 use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard};
 use state::{
-    BootstrapReplicas, FullDisks, InFlight, KeyspaceDrops, LaneMaintenance, Reporting, Retirements,
-    Splits,
+    BootstrapReplicas, FullDisks, InFlight, KeyspaceDrops, LaneMaintenance, Opening, Reporting,
+    Retirements, Splits,
 };
 
 use crate::config::LaneConfig;
@@ -45,8 +46,8 @@ use crate::output::{LogWrite, Output};
 use crate::partners::Partners;
 use crate::pending_request::PendingRequest;
 use crate::records::Held;
-use crate::strict::damage::is_refusal;
 use crate::strict::replica::{Replica, ReplicaState};
+use crate::strict::skipped_work::is_refusal;
 use crate::turn::TurnContext;
 
 /// Owns the replicas of its shards and steps them, a turn at a time.
@@ -68,6 +69,7 @@ pub struct Lane {
     pub(crate) bootstrap_replicas: BootstrapReplicas,
     /// Replicas to create once no other local replica overlaps their range.
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
+    pub(crate) opening: BTreeMap<ShardId, Opening>,
     /// `LaneStart::lost`, while the lane opens.
     pub(crate) lost: Option<String>,
     /// Whether `LaneStart::lost` was set.
@@ -115,6 +117,7 @@ impl Lane {
             keyspace_drops: KeyspaceDrops::default(),
             bootstrap_replicas: BootstrapReplicas::default(),
             waiting: BTreeMap::new(),
+            opening: BTreeMap::new(),
             lost: None,
             opened_with_loss: false,
             counted: Counters::default(),
@@ -200,6 +203,10 @@ impl Lane {
             if self.turn.has_applied_enough() && *shard != ShardId::SYSTEM {
                 postponed.push(*shard);
                 continue;
+            }
+            if self.replicas.get(shard).is_some_and(|it| it.task.is_some() && !it.awaits_task()) {
+                // The changes of a task must come first in their batch.
+                self.write_engine();
             }
             let more = self.guarded(*shard, |replica, turn| replica.apply(turn));
             if more == Some(true) {
@@ -340,6 +347,7 @@ impl Lane {
                 (self.turn.catalog_format, self.turn.jobs_keyspace) = (format, jobs);
             }
             Input::Persisted { request } => self.on_persisted(request),
+            Input::TaskDone(result) => self.on_task_done(result),
             Input::LogPinned { shards, segments } => self.on_log_pinned(&shards, segments),
             Input::LogBudget(segments) => {
                 self.maintenance.log_budget = segments;
@@ -571,6 +579,7 @@ impl Lane {
             output.messages.entry(to).or_default().extend(messages);
         }
         output.answers.append(&mut self.turn.answers);
+        output.tasks.append(&mut self.turn.tasks.started);
         output.replicated.append(&mut self.turn.replicated);
         output.catalog.append(&mut self.turn.catalog);
         output.unsettled.append(&mut self.turn.unsettled);

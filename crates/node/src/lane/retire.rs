@@ -45,7 +45,9 @@ impl Lane {
             return;
         }
         if !self.replicas.contains_key(&shard)
-            && (self.undescribed.contains_key(&shard) || self.bootstrap_replicas.is_waiting(shard))
+            && (self.undescribed.contains_key(&shard)
+                || self.opening.contains_key(&shard)
+                || self.bootstrap_replicas.is_waiting(shard))
         {
             let text = format!("shard {shard} has not started here yet, request has epoch {epoch}");
             return self.turn.refuse(caller, Failure::new(Code::StaleEpoch, text));

@@ -25,9 +25,7 @@ use std::time::Duration;
 use atoll_base::{LogIndex, ShardId, injected_bug};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
-use atoll_state_machine::{
-    AppliedSplit, CHILD_START, KeyRange, MachineError, SplitOp, StateMachine,
-};
+use atoll_state_machine::{AppliedSplit, CHILD_START, MachineError, SplitOp, StateMachine};
 use atoll_storage::WriteBatch;
 use bytes::Bytes;
 
@@ -180,10 +178,8 @@ impl Lane {
     fn unsplit_parent(&self, child: &Descriptor) -> Option<ShardId> {
         let parent = child.parent?;
         let (epoch, _) = self.splits.0.get(&parent).filter(|it| it.1 == Some(child.shard))?;
-        let (engine, limits) = (self.turn.engine.as_ref(), &self.turn.config.limits.state_machine);
-        let state =
-            StateMachine::open(parent, child.keyspace, KeyRange::ALL, limits.clone(), engine);
-        (!state.is_ok_and(|state| state.shape_epoch() >= *epoch)).then_some(parent)
+        let applied = StateMachine::stored_shape_epoch(parent, self.turn.engine.as_ref());
+        (applied < Some(*epoch)).then_some(parent)
     }
 
     /// Tells a parent whose split is unfinished which keys its child gets.

@@ -9,6 +9,7 @@ use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_state_machine::SnapshotWriter;
 
+use crate::offload::TaskState;
 use crate::pending_request::PendingRequest;
 
 /// Initial replicas that wait for their configuration to be persisted.
@@ -280,4 +281,11 @@ impl Retirements {
 pub(crate) struct InFlight {
     pub(crate) ticket: LogWriteId,
     pub(crate) writes: Vec<atoll_replica::CoreWrite>,
+}
+
+/// A shard whose replica is created once another thread has opened its state.
+pub(crate) struct Opening {
+    pub(crate) task: TaskState,
+    /// Its descriptors so far, oldest first.
+    pub(crate) descriptors: Vec<Descriptor>,
 }

@@ -19,8 +19,7 @@
 //! acknowledged before a restart (DAMAGE-9).
 
 use atoll_base::{
-    Code, Entry, EntryKind, Failure, Feature, Happened, LogIndex, NodeId, Retry, ShardId, Term,
-    Time, injected_bug,
+    Code, Entry, EntryKind, Failure, Feature, LogIndex, NodeId, Retry, Time, injected_bug,
 };
 use atoll_cluster::RequestBody;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
@@ -28,7 +27,7 @@ use atoll_raft::{Progress, Role, SendState};
 use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{
     ApplyBatch, BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op,
-    OwnWork, Proposer, Reply, StateMachine, StreamOp,
+    OwnWork, Proposer, StateMachine, StreamOp,
 };
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
@@ -136,7 +135,7 @@ impl Replica {
         let (shard, keyspace) = (self.shard(), self.held.keyspace);
         let reopened =
             StateMachine::open(shard, keyspace, self.key_range(), limits, &*turn.engine)?;
-        self.condition = ReplicaState::Serving(Box::new(reopened));
+        self.condition = ReplicaState::Serving(reopened.into());
         Ok(())
     }
 
@@ -256,6 +255,7 @@ impl Replica {
                 {
                     // Other snapshots may have read the value while it was intact.
                     self.outgoing.values_mut().for_each(|it| it.has_damage = true);
+                    self.restart_large_entry();
                     now.placeholder()
                 }
                 // The cache may still have the value, so writing it again repairs the damage.
@@ -311,33 +311,4 @@ fn is_refusable(op: &Op) -> bool {
         Op::Intent(step) => matches!(step, IntentOp::Prepare { .. }),
         _ => op.describe().proposer == Proposer::Client,
     }
-}
-
-/// Whether a command was refused because of damage.
-pub(crate) fn is_refusal(failure: &Failure) -> bool {
-    failure.code == Code::Damaged && failure.happened == Happened::No
-}
-
-/// Returns whether a command of `entry` was refused because of damage. That depends on the disk, so
-/// the entry should not be applied again after a restart.
-pub(super) fn note_refusals(
-    shard: ShardId,
-    entry: &Entry,
-    replies: &[Reply],
-    term: Term,
-    turn: &mut TurnContext,
-) -> bool {
-    if !replies.iter().any(|it| matches!(it, Reply::Failed(failure) if is_refusal(failure))) {
-        return false;
-    }
-    turn.wants_persist = true;
-    if entry.term < term {
-        tracing::error!(
-            shard = shard.0,
-            index = entry.index.0,
-            "a write from before the restart needs damaged data, and has no effect; it may \
-             have been acknowledged"
-        );
-    }
-    true
 }

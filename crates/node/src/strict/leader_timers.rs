@@ -37,8 +37,9 @@ impl Replica {
         }
         // A lease must not end while its keep-alive waits for this replica to apply entries.
         let behind = (self.applied < self.paused_through).then_some(Time::MAX);
-        if let Some(until) = behind.or(self.writes.delay.until()).filter(|until| *until > turn.now)
-        {
+        let until =
+            behind.or(self.writes.delay.until()).unwrap_or_default().max(self.timers.paused_until);
+        if until > turn.now {
             // A snapshot of several shards waits for keys and streams that stand still. It may end
             // the delay early.
             let at = until.min(turn.now.after(BATCH_PAUSE));

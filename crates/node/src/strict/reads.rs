@@ -12,7 +12,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug};
+use atoll_base::{
+    Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
+};
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
 use atoll_state_machine::{
     Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, StateMachine, TxnId, TxnOp,
@@ -71,6 +73,12 @@ const SEARCH_BYTES: u64 = 256 << 10;
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
 impl ReadOp {
+    /// The leases, if it is a keepalive.
+    fn kept_leases(&self) -> Option<&[LeaseId]> {
+        let Self::Coordination(body) = self else { return None };
+        if let RequestBody::KeepAlive { leases } = &**body { Some(leases) } else { None }
+    }
+
     /// The shard may have been split or closed since the read was admitted.
     fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
         match self {
@@ -300,8 +308,9 @@ impl Reads {
         // keepalive never waits, since its lease could expire meanwhile.
         let mut is_first = true;
         let mut may_read = |what: &ReadOp, turn: &TurnContext| {
-            let is_keepalive = matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepAlive { .. }));
-            let may = is_keepalive || std::mem::take(&mut is_first) || !turn.has_read_enough();
+            let may = what.kept_leases().is_some()
+                || std::mem::take(&mut is_first)
+                || !turn.has_read_enough();
             has_more |= !may;
             may
         };
@@ -334,6 +343,24 @@ impl Reads {
         let since = self.locked_since.unwrap_or(turn.now);
         self.locked_since = (!self.locked.is_empty()).then_some(since);
         has_more
+    }
+
+    /// Serves the confirmed keepalives, whether or not their index is applied.
+    pub(crate) fn serve_keepalives(
+        &mut self,
+        state_machine: &StateMachine,
+        timers: &mut Timers,
+        turn: &mut TurnContext,
+    ) {
+        // A follower may show the result of a revoke already.
+        let are_safe = |ids: &[LeaseId]| ids.iter().all(|id| !timers.revoking.contains(id));
+        let groups = self.confirmed.iter_mut().map(|(_, group)| &mut group.reads);
+        let found = groups.flat_map(|reads| {
+            reads.extract_if(.., |(_, what)| what.kept_leases().is_some_and(are_safe))
+        });
+        for (caller, what) in found.collect::<Vec<_>>() {
+            self.serve_one(caller, what, state_machine, timers, turn);
+        }
     }
 
     /// Whether `part` must yield to reads that have waited too long for intents.
@@ -427,9 +454,20 @@ impl Reads {
                 0,
             ),
             ReadOp::Check(compares) => {
-                let (holds, visited) = state_machine.metered_compares(engine, &compares);
-                // A range without keys takes a seek too.
-                (holds.map(ResponseBody::Checked), visited.max(ROW_BYTES * compares.len() as u64))
+                let rows_max = turn.config.limits.inline_rows_max;
+                let (holds, visited) =
+                    state_machine.check_compares_within(engine, &compares, rows_max);
+                let Some(holds) = holds else {
+                    turn.bytes_read += visited;
+                    let view = state_machine.compares_view(engine);
+                    let check = move || view.check(&compares).map(ResponseBody::Checked);
+                    return turn.answers.extend(turn.tasks.start_read(
+                        state_machine.shard(),
+                        caller,
+                        check,
+                    ));
+                };
+                (holds.map(ResponseBody::Checked), visited)
             }
             ReadOp::Revision { as_of: Some(_), .. } if turn.health.time == TimeTrust::InDoubt => {
                 let text = format!(

@@ -1,18 +1,19 @@
 //! One replica: its replication group, its state machine and its pending requests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
     Code, Entry, EntryKind, Epoch, Failure, Happened, LogIndex, NodeId, Revision, ShardId, Term,
     Time, injected_bug,
 };
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::{CallerId, Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
     Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, OnDamage,
-    Op, Reply, StateMachine, TxnResult, TxnStep,
+    Op, StateMachine, TxnStep,
 };
 use bytes::Bytes;
 
@@ -34,6 +35,7 @@ use crate::error_text::text_of;
 use crate::flow_control::POLL_INTERVAL;
 use crate::health::TimeTrust;
 use crate::log_hold::LogHold;
+use crate::offload::{Outcome, TaskState};
 use crate::pending_request::PendingRequest;
 use crate::records::{self, Held};
 use crate::turn::TurnContext;
@@ -47,8 +49,8 @@ const LATELY: Duration = Duration::from_secs(1);
 
 /// What a replica can do at the moment.
 pub(crate) enum ReplicaState {
-    /// It applies and serves.
-    Serving(Box<StateMachine>),
+    /// It applies and serves. Only a task shares the state machine, to copy it.
+    Serving(Arc<StateMachine>),
     /// It votes, acknowledges and holds no data (`witness`).
     Witness,
     /// Its state is missing or damaged, and it waits for a snapshot.
@@ -63,6 +65,24 @@ pub(crate) enum ReplicaState {
     },
 }
 
+/// What a state machine was like before a batch.
+#[derive(Clone, Copy)]
+pub(super) struct BeforeBatch {
+    term: Term,
+    revision: Revision,
+    oldest: Revision,
+}
+
+impl BeforeBatch {
+    pub(super) fn of(state: &StateMachine) -> Self {
+        Self {
+            term: state.applied_term(),
+            revision: state.revision(),
+            oldest: state.compact_revision(),
+        }
+    }
+}
+
 /// A replica of this lane.
 pub(crate) struct Replica {
     pub(crate) descriptor: Descriptor,
@@ -72,6 +92,8 @@ pub(crate) struct Replica {
     pub(crate) first_campaigns: Option<FirstCampaigns>,
     pub(crate) group: RaftGroup,
     pub(crate) condition: ReplicaState,
+    /// Applies the next entry, or opens an installed snapshot.
+    pub(crate) task: Option<TaskState>,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
     pub(crate) size: Option<SizeCount>,
@@ -159,6 +181,7 @@ impl Replica {
             first_campaigns: None,
             group,
             condition,
+            task: None,
             writes: Writes::default(),
             reads: Reads::default(),
             size: None,
@@ -249,6 +272,7 @@ impl Replica {
         let members_changed = output.membership.take().is_some();
         if members_changed {
             self.members.unsettle();
+            self.restart_large_entry();
         }
         for (context, index) in reads {
             self.reads.confirmed(context.0, index);
@@ -296,6 +320,7 @@ impl Replica {
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.await_commits(turn);
+        self.pause_timers_for_large_entry(turn.now);
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
         self.writes.delay.end_old(turn.now);
@@ -400,7 +425,8 @@ impl Replica {
         if self.applied >= self.commit || self.state_machine().is_none() && !is_witness {
             return false;
         }
-        if self.apply_at.is_some() || self.delays_apply(self.commit, turn.now) {
+        if self.awaits_task() || self.apply_at.is_some() || self.delays_apply(self.commit, turn.now)
+        {
             return false;
         }
         let mut budget = turn.config.limits.apply_bytes_per_turn;
@@ -437,7 +463,15 @@ impl Replica {
             self.give_up_data(blank.index, turn);
             return false;
         } else if let Err(e) = self.apply_entries(&entries, absorbed.is_some(), turn) {
-            self.damaged(format!("committed entries can't be applied: {}", text_of(&e)), turn);
+            let reason = format!("committed entries can't be applied: {}", text_of(&e));
+            match absorbed {
+                // The damage may be in the other shard's state, and says nothing about this log.
+                Some(_) => self.state_lost(reason, turn),
+                None => self.damaged(reason, turn),
+            }
+            return false;
+        }
+        if self.awaits_task() {
             return false;
         }
         if self.read_retry_at.is_some() != has_waited {
@@ -463,15 +497,21 @@ impl Replica {
         absorbs: bool,
         turn: &mut TurnContext,
     ) -> Result<(), MachineError> {
+        let rows_max = match self.task.take() {
+            Some(TaskState::Done(Outcome::Applied(copy))) => {
+                return self.finish_large_entry(&entries[0], *copy, turn);
+            }
+            Some(_failed) => None,
+            None => self.inline_rows_max(turn),
+        };
         let gives_up_values = self.may_give_up_values(turn);
         let shard = self.shard();
         let term = self.group.core().term();
         let members_since = self.group.core().membership_index();
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
-        let recoveries = state_machine.applied_term().recoveries();
-        let (revision, oldest) = (state_machine.revision(), state_machine.compact_revision());
-        let mut batch = state_machine.begin(engine.as_ref());
+        let before = BeforeBatch::of(state_machine);
+        let mut batch = Arc::make_mut(state_machine).begin(engine.as_ref());
         if gives_up_values {
             batch.give_up_damaged_values();
             self.skipped.leave_out_of(&mut batch);
@@ -482,23 +522,26 @@ impl Replica {
                 damage::mark_earlier_term(&mut batch, entry.index, members_since);
             }
             let mut replies = Vec::new();
-            match batch.apply(entry, &mut replies) {
+            match batch.apply_within(entry, rows_max, &mut replies) {
                 Err(error) if error.is_failed_read() && !absorbs => {
                     let work = batch.into_failed_work();
                     return self.retry_apply(entry, replies.len(), work, &error, turn);
                 }
-                applied => applied?,
+                Err(error) => return Err(error),
+                Ok(true) => {}
+                // The task can read the earlier entries' changes only once they are in the engine.
+                Ok(false) if batch.applied() > self.applied => break,
+                Ok(false) => {
+                    turn.apply_cost += batch.cost();
+                    turn.applied.append(batch.finish()?.writes);
+                    self.start_large_entry(entry.clone(), turn);
+                    return Ok(());
+                }
             }
-            let has_refused = damage::note_refusals(shard, entry, &replies, term, turn)
-                || self.skipped.has_command_of(entry.index);
-            if has_refused {
-                self.skipped.on_refused(entry.index);
-            }
-            self.skipped.withhold_aborts(&mut replies, self.persisted);
+            let has_refused =
+                self.skipped.on_replies(shard, entry, &mut replies, (term, self.persisted), turn);
             let callers = self.writes.applied(entry.term, entry.index, turn);
-            let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
-            deleters.extend(deleting.map(|(caller, _)| caller.origin));
-            hold_replies(callers, replies, &mut self.timers.lock_waiters, turn);
+            deleters.extend(hold_replies(callers, replies, &mut self.timers.lock_waiters, turn));
             if entry.kind == EntryKind::Membership {
                 membership = Some(&entry.payload);
             }
@@ -512,15 +555,27 @@ impl Replica {
         if let Some(membership) = membership {
             records::put_membership(&mut turn.applied, self.descriptor.shard, membership);
         }
-        if batch.has_replaced_lost_value() {
+        turn.apply_cost += batch.cost();
+        let output = batch.finish()?;
+        self.on_applied(before, output, &deleters, turn)
+    }
+
+    /// Passes on the output of a batch that the state machine has finished.
+    pub(super) fn on_applied(
+        &mut self,
+        BeforeBatch { term, revision, oldest }: BeforeBatch,
+        Applied { writes, events, effects, splits, has_replaced_lost_value }: Applied,
+        deleters: &[CallerId],
+        turn: &mut TurnContext,
+    ) -> Result<(), MachineError> {
+        let ReplicaState::Serving(state_machine) = &self.condition else { return Ok(()) };
+        if has_replaced_lost_value {
             // The events lack its size, so the keys are counted again.
             self.size = None;
         }
-        turn.apply_cost += batch.cost();
-        let applied = batch.applied();
-        let Applied { writes, events, effects, splits } = batch.finish()?;
+        let applied = state_machine.applied();
         let is_reshaped = state_machine.shape_index() > self.applied;
-        self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
+        self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*turn.engine);
         self.timers.hold(effects);
         self.written_lately += writes.byte_size() * turn.config.limits.write_weight;
         self.written_at = turn.now;
@@ -528,7 +583,7 @@ impl Replica {
             let deletes = events.iter().filter(|it| it.kind == EventKind::Delete);
             let share = deletes.map(Event::cost).sum::<u64>() / deleters.len() as u64;
             for caller in deleters {
-                turn.flows.charge(self.descriptor.shard, caller, share, turn.now);
+                turn.flows.charge(self.descriptor.shard, *caller, share, turn.now);
             }
         }
         turn.applied.append(writes);
@@ -544,7 +599,7 @@ impl Replica {
             }
         }
         self.watches.hold(events);
-        if state_machine.applied_term().recoveries() > recoveries {
+        if state_machine.applied_term().recoveries() > term.recoveries() {
             // A forced recovery compacted all history: running watches must see that too.
             self.watches.reset(state_machine.revision());
         }
@@ -571,6 +626,7 @@ impl Replica {
     pub(crate) fn serve(&mut self, turn: &mut TurnContext) -> bool {
         self.serve_outgoing(turn);
         self.follow_leases(turn);
+        self.serve_keepalives_during_large_entry(turn);
         self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
         let has_more = self.serve_state(turn);
@@ -582,6 +638,8 @@ impl Replica {
 
     fn serve_state(&mut self, turn: &mut TurnContext) -> bool {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
+        let is_idle = self.applied >= self.commit;
+        self.writes.ranges_wait_for.take_if(|index| is_idle || *index <= self.applied);
         let has_released =
             self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
         let has_reads = self.reads.serve(self.applied, state_machine, &mut self.timers, turn)
@@ -597,6 +655,11 @@ impl Replica {
         }
     }
 
+    /// Drops the state machine, and with it the result of a task (OFFLOAD-2).
+    pub(super) fn give_up_state(&mut self, condition: ReplicaState) {
+        (self.condition, self.task) = (condition, None);
+    }
+
     /// Logs corruption and starts a rebuild.
     pub(crate) fn damaged(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::error!(
@@ -609,7 +672,7 @@ impl Replica {
 
     /// Discards the state, treats the log as lost and waits for a snapshot.
     pub(crate) fn start_rebuild(&mut self, reason: String, turn: &mut TurnContext) {
-        self.condition = ReplicaState::Rebuilding { reason };
+        self.give_up_state(ReplicaState::Rebuilding { reason });
         self.reads.forget_age();
         self.drop_incoming(turn);
         self.step(Input::Damaged(LogLoss::Entries), turn);
@@ -618,7 +681,7 @@ impl Replica {
     /// Discards the state and waits for a snapshot. The log and the hard state stay valid.
     pub(crate) fn state_lost(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::warn!(shard = self.shard().0, reason, "replica waits for another snapshot");
-        self.condition = ReplicaState::Rebuilding { reason };
+        self.give_up_state(ReplicaState::Rebuilding { reason });
         self.reads.forget_age();
         self.step(Input::StateLost, turn);
     }
@@ -756,7 +819,7 @@ impl Replica {
     /// Stops the replica, discards the core's output and fails pending requests.
     pub(crate) fn abandon(&mut self, reason: String, turn: &mut TurnContext) {
         *self.group.output() = Output::default();
-        self.condition = ReplicaState::Quarantined { reason };
+        self.give_up_state(ReplicaState::Quarantined { reason });
         let gone = not_leader(self.shard(), None);
         if let Some((caller, _)) = self.transfer.take() {
             turn.refuse(caller, gone.clone());
@@ -767,19 +830,6 @@ impl Replica {
         self.reads.stop(turn);
         self.timers.stop(turn);
         self.watches.end_all(turn);
-    }
-}
-
-fn has_deleted(reply: &Reply) -> bool {
-    fn in_step(result: &TxnResult) -> bool {
-        match result {
-            TxnResult::Txn { results, .. } => results.iter().any(in_step),
-            _ => matches!(result, TxnResult::Delete { deleted: 1.., .. }),
-        }
-    }
-    match reply {
-        Reply::Txn { results, .. } => results.iter().any(in_step),
-        _ => matches!(reply, Reply::Delete { deleted: 1.., .. }),
     }
 }
 

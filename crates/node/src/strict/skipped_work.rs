@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, LogIndex, Time};
+use atoll_base::{Code, Entry, Failure, Happened, LogIndex, ShardId, Term, Time};
 use atoll_state_machine::{ApplyBatch, IntentReply, OwnWork, Reply};
+
+use crate::turn::TurnContext;
 
 /// How soon a shard tries its own work again. Each failure costs opening its state machine.
 pub(super) const OWN_WORK_PAUSE: Duration = Duration::from_secs(10);
@@ -43,17 +45,31 @@ impl SkippedWork {
         self.pauses.get(&work).map(|it| it.until).filter(|until| now < *until)
     }
 
-    pub(super) fn has_command_of(&self, entry: LogIndex) -> bool {
-        self.commands.iter().any(|(index, _)| *index == entry)
+    pub(super) fn is_empty(&self) -> bool {
+        self.commands.is_empty() && self.pauses.is_empty()
     }
 
-    pub(super) fn on_refused(&mut self, index: LogIndex) {
-        self.refused_in = index;
+    /// Looks at the replies of an entry. Returns whether a command was refused because of damage.
+    pub(super) fn on_replies(
+        &mut self,
+        shard: ShardId,
+        entry: &Entry,
+        replies: &mut [Reply],
+        (term, persisted): (Term, LogIndex),
+        turn: &mut TurnContext,
+    ) -> bool {
+        let has_refused = note_refusals(shard, entry, replies, term, turn)
+            || self.commands.iter().any(|(index, _)| *index == entry.index);
+        if has_refused {
+            self.refused_in = entry.index;
+        }
+        self.withhold_aborts(replies, persisted);
+        has_refused
     }
 
     /// A refused commit may take effect in a replay. So no transaction is reported as aborted until
     /// the refusal is persisted (DAMAGE-8).
-    pub(super) fn withhold_aborts(&self, replies: &mut [Reply], persisted: LogIndex) {
+    fn withhold_aborts(&self, replies: &mut [Reply], persisted: LogIndex) {
         if self.refused_in <= persisted {
             return;
         }
@@ -78,4 +94,33 @@ impl SkippedWork {
         self.commands.retain(|(index, _)| *index > applied);
         self.pauses.retain(|_, it| now < it.until);
     }
+}
+
+/// Whether a command was refused because of damage.
+pub(crate) fn is_refusal(failure: &Failure) -> bool {
+    failure.code == Code::Damaged && failure.happened == Happened::No
+}
+
+/// Returns whether a command of `entry` was refused because of damage. That depends on the disk, so
+/// the entry should not be applied again after a restart.
+fn note_refusals(
+    shard: ShardId,
+    entry: &Entry,
+    replies: &[Reply],
+    term: Term,
+    turn: &mut TurnContext,
+) -> bool {
+    if !replies.iter().any(|it| matches!(it, Reply::Failed(failure) if is_refusal(failure))) {
+        return false;
+    }
+    turn.wants_persist = true;
+    if entry.term < term {
+        tracing::error!(
+            shard = shard.0,
+            index = entry.index.0,
+            "a write from before the restart needs damaged data, and has no effect; it may \
+             have been acknowledged"
+        );
+    }
+    true
 }

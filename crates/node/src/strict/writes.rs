@@ -17,9 +17,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
-use atoll_cluster::ResponseBody;
+use atoll_cluster::{CallerId, ResponseBody};
+use atoll_state_machine::access::count_ranges;
 use atoll_state_machine::{
-    BatchWriter, Command, IntentOp, LockReply, Op, Reply, StateMachine, TxnOp, Waits,
+    BatchWriter, Command, IntentOp, KeyEnd, LockReply, Op, Reply, StateMachine, Target, TxnOp,
+    TxnResult, Waits,
 };
 use bytes::Bytes;
 
@@ -52,11 +54,14 @@ pub(crate) struct Writes {
     queued: Vec<(PendingRequest, Command)>,
     /// Commands of shard 1 that are not validated yet (`catalog_writes`).
     unchecked: VecDeque<(PendingRequest, Command)>,
-    /// Commands that wait for locks of transactions, or while writes are delayed.
+    /// Commands that wait for locks of transactions, for a large entry, or while writes are delayed.
     aside: Vec<(PendingRequest, Command)>,
     /// When `aside` became non-empty.
     aside_since: Option<Time>,
     pub(crate) delay: WriteDelay,
+    /// The end of the log when a large entry began. Commands with ranges wait until that is applied. They
+    /// then share the budget of one entry, instead of filling the log with further large ones.
+    pub(crate) ranges_wait_for: Option<LogIndex>,
     /// When `queued` is proposed even though it has only `Forget` commands.
     linger_until: Option<Time>,
     /// When `queued` is proposed even though an entry is in flight.
@@ -158,12 +163,13 @@ impl Writes {
         Time::earliest([self.delay.until(), self.linger_until, self.gather_until])
     }
 
-    /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of
-    /// transactions over several shards never do.
+    /// Whether a command has to wait: for a lock, for a large entry, or while writes are delayed.
+    /// Steps of transactions over several shards never do.
     fn must_wait(&self, op: &Op, state_machine: &StateMachine, now: Time) -> bool {
         let op = op.without_user();
         match op.describe().waits {
             Waits::Never => false,
+            _ if self.ranges_wait_for.is_some() && has_range(op) => true,
             Waits::ForDelay => self.delay.is_on(now),
             Waits::ForDelayAndLocks => self.delay.is_on(now) || state_machine.is_locked_for(op),
         }
@@ -171,7 +177,10 @@ impl Writes {
 
     /// Sets queued commands aside that have to wait.
     pub(crate) fn set_aside(&mut self, state_machine: &StateMachine, now: Time) {
-        if self.delay.until().is_none() && !state_machine.has_unsettled() {
+        if self.delay.until().is_none()
+            && !state_machine.has_unsettled()
+            && self.ranges_wait_for.is_none()
+        {
             return;
         }
         let (aside, queued): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queued)
@@ -333,7 +342,12 @@ impl Writes {
         let now = turn.now;
         for (caller, _) in self.aside.extract_if(.., |(caller, _)| caller.deadline <= now) {
             self.count -= 1;
-            let text = "deadline passed while the write waited for the lock of a transaction";
+            let awaited = if self.ranges_wait_for.is_some() {
+                "a large command"
+            } else {
+                "the lock of a transaction"
+            };
+            let text = format!("deadline passed while the write waited for {awaited}");
             let late = Failure::new(Code::DeadlineExceeded, text);
             turn.refuse(caller, late.with_happened(Happened::No));
         }
@@ -361,17 +375,20 @@ impl Writes {
 const EXPIRED: u64 = u64::MAX;
 
 /// Matches replies to requests, and buffers the responses until after the turn's engine write.
+/// Returns the callers whose commands have deleted keys.
 pub(crate) fn hold_replies(
     callers: Vec<PendingRequest>,
     replies: Vec<Reply>,
     lock_waiters: &mut LockWaiters,
     turn: &mut TurnContext,
-) {
+) -> Vec<CallerId> {
+    let mut deleters = Vec::new();
     if callers.is_empty() {
-        return;
+        return deleters;
     }
     assert_eq!(callers.len(), replies.len(), "one reply per command");
     for (caller, reply) in callers.into_iter().zip(replies) {
+        deleters.extend(has_deleted(&reply).then_some(caller.origin));
         if caller.id == EXPIRED {
             continue;
         }
@@ -384,5 +401,27 @@ pub(crate) fn hold_replies(
             reply => Ok(ResponseBody::Command(reply)),
         };
         turn.held.push(caller.answer(body));
+    }
+    deleters
+}
+
+fn has_deleted(reply: &Reply) -> bool {
+    fn in_step(result: &TxnResult) -> bool {
+        match result {
+            TxnResult::Txn { results, .. } => results.iter().any(in_step),
+            _ => matches!(result, TxnResult::Delete { deleted: 1.., .. }),
+        }
+    }
+    match reply {
+        Reply::Txn { results, .. } => results.iter().any(in_step),
+        _ => matches!(reply, Reply::Delete { deleted: 1.., .. }),
+    }
+}
+
+fn has_range(op: &Op) -> bool {
+    match op.describe().target {
+        Target::Delete(delete) => delete.end != KeyEnd::Single,
+        Target::Txn(txn) | Target::Part(txn) => count_ranges(txn) > 0,
+        Target::Shard | Target::Put(_) | Target::Name(_) | Target::Stream(_) => false,
     }
 }

@@ -5,7 +5,7 @@
 //! [`Running`] and goes with it. Threads are modelled by time: a lane takes one turn at a time, the
 //! log thread one write at a time, and what arrives meanwhile waits and is taken together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use atoll_base::{
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
-use atoll_node::{CatchUpQueue, DamagedShards, Input, Lane, LaneStart, Output};
+use atoll_node::{CatchUpQueue, DamagedShards, Input, Lane, LaneStart, Output, Task};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
@@ -96,6 +96,8 @@ pub(crate) struct Running {
 struct SimLane {
     lane: Lane,
     inputs: Vec<Input>,
+    /// The tasks of its other thread, each with the time at which it ends.
+    tasks: VecDeque<(Time, Task)>,
     busy_until: Time,
     turn_at: Option<Time>,
     /// Consecutive turns without input or output.
@@ -190,6 +192,7 @@ impl SimNode {
             lanes.push(SimLane {
                 lane,
                 inputs: Vec::new(),
+                tasks: VecDeque::new(),
                 busy_until: fabric.now(),
                 turn_at: None,
                 idle_turns: 0,
@@ -301,7 +304,8 @@ impl SimNode {
             true => it.lane.next_deadline().map(|local| self.clock.virtual_time(local)),
             false => Some(now),
         };
-        let Some(wanted) = wanted else { return };
+        let task_end = it.tasks.front().map(|(at, _)| *at);
+        let Some(wanted) = Time::earliest([wanted, task_end]) else { return };
         let at = wanted.max(it.busy_until).max(self.paused_until).max(now);
         if it.turn_at.is_none_or(|planned| at < planned) {
             it.turn_at = Some(at);
@@ -329,14 +333,22 @@ impl SimNode {
         if shell.is_stuck(self.id, lane) {
             return Ok(());
         }
-        let inputs = it.inputs.len() as u64;
         self.turns += 1;
         let mut output = running.output.take().unwrap_or_default();
         // Only the lanes meet the damage. The checkers compare what a rebuild would restore.
         if self.damaged_shards.is_some() {
             self.engine.show_damage();
         }
+        while let Some((_, task)) = it.tasks.pop_front_if(|(at, _)| *at <= now) {
+            it.inputs.push(Input::TaskDone(task.run(&self.engine)));
+        }
+        let inputs = it.inputs.len() as u64;
         it.lane.turn(mono, wall, &mut it.inputs, &mut output);
+        for task in output.tasks.drain(..) {
+            let micros_max = if self.rng.chance(1, 20) { 200_000 } else { 2_000 };
+            let took = Duration::from_micros(self.rng.below(micros_max));
+            it.tasks.push_back((now.after(took), task));
+        }
         if let Some(damaged) = &mut self.damaged_shards {
             self.must_rebuild = damaged.after_turn(&mut it.lane, &mut output).is_some();
             if self.must_rebuild {

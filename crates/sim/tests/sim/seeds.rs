@@ -22,3 +22,11 @@ fn the_first_seeds_are_fine() {
         assert!(outcome.is_ok(), "{outcome}; replay: atoll sim --seed {seed}");
     }
 }
+
+#[test]
+fn seeds_with_many_large_entries_are_fine() {
+    for seed in (20..).step_by(13).take(12) {
+        let outcome = run(&short(seed));
+        assert!(outcome.is_ok(), "{outcome}; replay: atoll sim --seed {seed}");
+    }
+}

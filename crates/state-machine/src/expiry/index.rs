@@ -34,7 +34,7 @@ const PARTITION_BYTES_MAX: u64 = 256 << 10;
 type Entry = (Timestamp, Bytes);
 
 /// The partitions of one shard.
-#[derive(Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(crate) struct ExpiryIndex {
     by_start: BTreeMap<Bytes, Partition>,
     by_time: BTreeSet<(Timestamp, Bytes)>,

@@ -44,11 +44,10 @@ use atoll_api::access::{Access, accesses, accesses_of, count_ranges};
 use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
-    CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Compare, Decision, Guard, IntentOp,
+    CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Decision, Guard, IntentOp,
     IntentReply, KeyEnd, LeaseOp, Op, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
 };
 use atoll_base::{Code, Failure, Feature, Happened, LeaseId, Sequence, Timestamp, injected_bug};
-use atoll_storage::Engine;
 use bytes::Bytes;
 
 pub(crate) use self::table::IntentTable;
@@ -56,11 +55,10 @@ use self::table::{Committed, Intent};
 pub use self::usage::INTENT_BYTES_MAX;
 use self::usage::{INTENTS_MAX, RANGE_LOCKS_MAX};
 use crate::apply::ApplyBatch;
-use crate::error::{MachineError, damaged};
-use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
+use crate::error::MachineError;
+use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
-use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX};
 use crate::state_machine::StateMachine;
@@ -476,57 +474,6 @@ impl StateMachine {
     #[must_use]
     pub fn has_decision(&self, txn: TxnId) -> bool {
         self.intents.decisions().contains_key(&txn)
-    }
-
-    /// Whether all conditions hold now.
-    ///
-    /// # Errors
-    /// As [`StateMachine::get`]; `TooLarge` for a range with too many keys.
-    pub fn check_compares(
-        &self,
-        engine: &dyn Engine,
-        compares: &[Compare],
-    ) -> Result<bool, Failure> {
-        self.metered_compares(engine, compares).0
-    }
-
-    /// As [`StateMachine::check_compares`], and also returns the bytes that they have visited.
-    pub fn metered_compares(
-        &self,
-        engine: &dyn Engine,
-        compares: &[Compare],
-    ) -> (Result<bool, Failure>, u64) {
-        let meter = Meter::new(VISITED_BYTES_MAX);
-        (self.compares_hold(engine, compares, &meter), meter.bytes())
-    }
-
-    fn compares_hold(
-        &self,
-        engine: &dyn Engine,
-        compares: &[Compare],
-        meter: &Meter,
-    ) -> Result<bool, Failure> {
-        for compare in compares {
-            meter.check()?;
-            check_covers(&self.scope, &compare.key, &compare.end)?;
-            let holds = if compare.end == KeyEnd::Single {
-                let found = self.get(engine, &compare.key, None)?;
-                meter.add(&compare.key, found.as_ref().map_or(&[], |kv| &kv.value));
-                compare.holds_for(found.as_ref())
-            } else {
-                let (view, limit) = (engine.view(), self.limits.scan_keys_max);
-                holds_in_range(&meter.on(&&*view), &self.scope, limit, compare).map_err(|stop| {
-                    match stop {
-                        Stop::Refused(failure) => failure,
-                        Stop::Broken(error) => damaged(&error),
-                    }
-                })?
-            };
-            if !holds {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     /// Whether a command would be refused with `conflict` now. Steps of transactions over several

@@ -7,7 +7,7 @@ use atoll_api::query::overlap;
 use atoll_api::{KeyEnd, TxnId};
 use bytes::Bytes;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RangeLock {
     pub(super) txn: TxnId,
     pub(super) access: Access,
@@ -16,7 +16,7 @@ pub(super) struct RangeLock {
     pub(super) end: KeyEnd,
 }
 
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(super) struct RangeLocks {
     /// In the order in which they were taken or loaded.
     locks: Vec<RangeLock>,

@@ -51,7 +51,7 @@ pub(crate) struct Committed {
 }
 
 /// Intents and decisions in memory, equal to those in the engine after every batch.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct IntentTable {
     intents: BTreeMap<TxnId, Intent>,
     decisions: BTreeMap<TxnId, Committed>,

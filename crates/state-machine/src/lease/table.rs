@@ -52,7 +52,7 @@ pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// All leases of a shard.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
     owners: Owners,

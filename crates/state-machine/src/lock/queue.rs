@@ -215,6 +215,13 @@ impl Lock {
         Some(entry)
     }
 
+    /// About how many waiters can get the lock at once.
+    pub(super) fn grantable_count(&self) -> u64 {
+        // The first one may be an exclusive waiter that leaves.
+        let is_shared = self.waiting().take(2).any(|(_, entry)| entry.mode != Mode::Exclusive);
+        (self.queue.len() as u64).min(if is_shared { self.limit.unwrap_or(u64::MAX) } else { 1 })
+    }
+
     /// The holders and the number of waiters.
     pub(super) fn busy(&self) -> Busy {
         let listed = self.held.iter().take(LISTED_HOLDERS_MAX);

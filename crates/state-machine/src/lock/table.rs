@@ -73,7 +73,7 @@ impl Step<'_, '_> {
 }
 
 /// The locks of a shard.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct LockTable {
     locks: BTreeMap<Bytes, Lock>,
     /// The locks that each session holds or waits for.
@@ -534,6 +534,16 @@ impl LockTable {
             }
             self.settle(name, step);
         }
+    }
+
+    /// The locks of a session and their waiters, which its end may grant. Stops counting above `max`.
+    pub(crate) fn count_claims_of(&self, session: LeaseId, max: u64) -> u64 {
+        let names = self.by_session.get(&session).into_iter().flatten();
+        (0..=max).zip(names).map(|(_, name)| 1 + self.count_grantable(name)).sum()
+    }
+
+    pub(crate) fn count_grantable(&self, name: &[u8]) -> u64 {
+        self.locks.get(name).map_or(0, Lock::grantable_count)
     }
 
     /// Starts a lock delay. One that is in progress is never shortened.

@@ -23,7 +23,7 @@ pub(crate) enum Admission {
 }
 
 /// The in-memory sessions of a shard, flushed to the engine with each batch.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct SessionTable {
     clients: BTreeMap<ClientId, Session>,
     /// Clients whose session changed or was dropped since the last flush.

@@ -24,9 +24,7 @@ impl StateMachine {
     /// Whether the engine has the closed state that `op` takes over. Applying it fails otherwise.
     #[must_use]
     pub fn can_absorb(&self, op: &AbsorbOp, engine: &dyn Engine) -> bool {
-        let (range, limits) = (op.range.clone(), self.limits.clone());
-        let right = Self::open(op.right, self.scope.keyspace, range, limits, engine);
-        right.is_ok_and(|right| is_for(op, &right.shape))
+        Shape::stored(op.right, engine).is_some_and(|right| is_for(op, &right))
     }
 }
 

@@ -27,9 +27,9 @@ mod split;
 use std::ops::Range;
 
 use atoll_api::{KeyEnd, KeyRange, Reply};
-use atoll_base::{Code, Epoch, Failure, LogIndex};
-use atoll_storage::Tree;
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, LogIndex, ShardId};
 use atoll_storage::engine::Pair;
+use atoll_storage::{Engine, Tree};
 
 pub use record::AppliedSplit;
 pub(crate) use record::{Shape, closed};
@@ -41,7 +41,23 @@ use crate::keys::{self, Scope};
 use crate::kv::check_covers;
 use crate::state_machine::{StateMachine, load_tables};
 
+impl Shape {
+    /// The shape of a shard whose complete state is in the engine.
+    fn stored(shard: ShardId, engine: &dyn Engine) -> Option<Self> {
+        let scope = Scope { shard, keyspace: KeyspaceId::SYSTEM, range: KeyRange::ALL };
+        let view = engine.view();
+        let installing = view.get(Tree::Meta, &scope.meta_key(keys::INSTALLING)).ok()?;
+        Self::load(&scope, &&*view).ok().filter(|_| installing.is_none())
+    }
+}
+
 impl StateMachine {
+    /// As [`StateMachine::shape_epoch`], for a shard that is not open. `None` if it can't be read.
+    #[must_use]
+    pub fn stored_shape_epoch(shard: ShardId, engine: &dyn Engine) -> Option<Epoch> {
+        Shape::stored(shard, engine).map(|shape| shape.epoch)
+    }
+
     /// The keys that the shard holds.
     #[must_use]
     pub fn key_range(&self) -> &KeyRange {

@@ -1,7 +1,7 @@
 //! The in-memory state of a stream.
 
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use atoll_api::pull_op::{Extras, Keep, SUBJECT_BYTES_MAX};
 use atoll_api::{NewMessage, Retention, StreamOptions};
@@ -16,7 +16,7 @@ use crate::lock::Step;
 use crate::shares::User;
 
 /// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct StreamState {
     pub(super) options: StreamOptions,
     /// Against whose share the stream counts.
@@ -34,7 +34,7 @@ pub(crate) struct StreamState {
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
     /// Built when it is needed. It must be reset when a consumer comes, goes or gets other filters.
-    pub(super) filters: OnceCell<FilterIndex>,
+    pub(super) filters: OnceLock<FilterIndex>,
     pub(super) controls: Controls,
     /// Whether deleted consumers have left deferred messages in the engine.
     pub(super) has_dropped_backlogs: bool,
@@ -50,7 +50,7 @@ pub(crate) struct StreamState {
 }
 
 /// What a stream with extras has beyond other streams.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(super) struct Extended {
     pub(super) extras: Extras,
     /// Subjects that have messages.

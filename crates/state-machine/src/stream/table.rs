@@ -28,7 +28,7 @@ use crate::shares::{Share, User};
 type Membership = (Bytes, Bytes, Worker);
 
 /// The streams of a shard.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct StreamTable {
     pub(super) streams: BTreeMap<Bytes, StreamState>,
     pub(super) by_lease: BTreeMap<LeaseId, BTreeSet<Membership>>,
@@ -101,6 +101,10 @@ pub(super) fn full(text: String) -> Stop {
 }
 
 impl StreamTable {
+    pub(crate) fn count_workers_of(&self, lease: LeaseId) -> u64 {
+        self.by_lease.get(&lease).map_or(0, |workers| workers.len() as u64)
+    }
+
     /// The streams that the workers of a lease consume.
     pub(crate) fn of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.by_lease.get(&lease).into_iter().flatten().map(|(stream, ..)| stream)

@@ -1,7 +1,10 @@
 //! The atomic write batch.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::memtable::Memtable;
 use super::tree::Tree;
 
 /// One change of a batch.
@@ -38,12 +41,44 @@ pub enum EngineOp {
 /// Changes that are applied atomically, in order.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct WriteBatch {
+    /// The changes before `ops`, after [`Engine::prepare`](super::Engine::prepare).
+    prepared: Option<Prepared>,
     ops: Vec<EngineOp>,
     bytes: usize,
     ranges: usize,
 }
 
+/// Changes that are in a memtable of their own already.
+#[derive(Clone)]
+struct Prepared(Arc<Memtable>);
+
+impl PartialEq for Prepared {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Prepared {}
+
+impl std::fmt::Debug for Prepared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "a memtable of {} bytes", self.0.bytes())
+    }
+}
+
 impl WriteBatch {
+    /// Moves the changes, among which is no range delete, into a memtable.
+    pub(super) fn prepare(&mut self) {
+        let (bytes, memtable) = (self.bytes, self.take_prepared().unwrap_or_default());
+        memtable.write(std::mem::take(self));
+        memtable.sort_all();
+        *self = Self { prepared: Some(Prepared(memtable)), bytes, ..Self::default() };
+    }
+
+    pub(super) fn take_prepared(&mut self) -> Option<Arc<Memtable>> {
+        self.prepared.take().map(|it| it.0)
+    }
+
     /// An empty batch.
     #[must_use]
     pub fn new() -> Self {
@@ -96,7 +131,14 @@ impl WriteBatch {
     }
 
     /// Adds the changes of `other` after this batch's own.
+    ///
+    /// # Panics
+    /// If `other` is prepared, and this batch is not empty.
     pub fn append(&mut self, other: Self) -> &mut Self {
+        if other.prepared.is_some() {
+            assert!(self.is_empty(), "prepared changes come first in their batch");
+            self.prepared = other.prepared;
+        }
         self.bytes += other.bytes;
         self.ranges += other.ranges;
         if self.ops.is_empty() {
@@ -134,7 +176,7 @@ impl WriteBatch {
     /// True when nothing would change.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.ops.is_empty() && self.prepared.is_none()
     }
 
     /// True when some change is a range delete.
@@ -145,6 +187,7 @@ impl WriteBatch {
 
     /// Removes all changes and keeps the capacity.
     pub fn clear(&mut self) {
+        self.prepared = None;
         self.ops.clear();
         self.bytes = 0;
         self.ranges = 0;

@@ -77,6 +77,13 @@ impl DeletedRanges {
         self.insert(successor(key)..range.end, since);
     }
 
+    pub(super) fn retain(&mut self, is_kept: impl Fn(KeyRange<'_>) -> bool) {
+        let removed = self.ranges.extract_if(.., |start, (end, _)| {
+            !is_kept((Bound::Included(start), Bound::Excluded(end)))
+        });
+        self.bytes -= removed.map(|(start, (end, _))| bytes_of(&(start..end))).sum::<usize>();
+    }
+
     /// A copy for the next memtable, in which the ranges are empty from the start.
     pub(super) fn inherited(&self) -> Self {
         let mut copy = self.clone();

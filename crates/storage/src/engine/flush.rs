@@ -1,9 +1,12 @@
 //! Memtables over tables, and the flush thread.
 //!
 //! Writes go to the *active* memtable. When it is full or a caller persists, it is *sealed* and
-//! replaced; the flush thread writes the sealed one to tables and drops it. At most one memtable is
-//! sealed. The next one may outgrow its size, which [`Backlog`] reports; only at four times its size
-//! does a writer wait. What a flush postpones (`engine::postponed`) is in a third memtable.
+//! replaced; the flush thread writes the sealed one to tables and drops it. Until then the next
+//! one may outgrow its size, which [`Backlog`] reports; only at four times its size does a writer
+//! wait. What a flush postpones (`engine::postponed`) is in a third memtable.
+//!
+//! A large batch would lock the active memtable for long. So it is *prepared* as a memtable of its own,
+//! and its write seals both. Only then do several memtables wait for their flush.
 //!
 //! ```text
 //!   write -> active --seal--> sealed --flush--> postponed or tables
@@ -13,6 +16,7 @@
 //! On a full disk the sealed memtable stays, the flush is retried, and writes are accepted while
 //! the active memtable has space. Any other error stops all writes.
 
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -53,9 +57,11 @@ fn lower_priority() {
 }
 
 /// The current memtables.
+#[derive(Default)]
 struct Memtables {
     active: Arc<Memtable>,
-    sealed: Option<Arc<Memtable>>,
+    /// Oldest first, which is the order of their flushes.
+    sealed: VecDeque<Arc<Memtable>>,
     postponed: Option<Arc<Memtable>>,
 }
 
@@ -138,7 +144,7 @@ impl LsmStore {
         let shared = Arc::new(Shared {
             tables,
             memtable_bytes,
-            memtables: RwLock::new(Memtables { active: Arc::default(), sealed: None, postponed }),
+            memtables: RwLock::new(Memtables { postponed, ..Memtables::default() }),
             progress: Mutex::default(),
             changed: Condvar::new(),
             flushing: Mutex::default(),
@@ -180,6 +186,40 @@ impl LsmStore {
         Ok(())
     }
 
+    /// Waits until no memtable is queued behind the flush. Returns `false` if flushes fail.
+    pub(super) fn wait_for_flushes(&self) -> bool {
+        let shared = &*self.shared;
+        let is_queued = |it: &mut Progress| it.failure.is_none() && it.sealed > it.flushed + 1;
+        let waited = shared.changed.wait_while(shared.progress(), is_queued);
+        waited.unwrap_or_else(PoisonError::into_inner).failure.is_none()
+    }
+
+    /// Applies prepared changes, and after them a batch without range deletes.
+    pub(super) fn write_prepared(
+        &self,
+        prepared: Arc<Memtable>,
+        rest: WriteBatch,
+    ) -> Result<(), EngineError> {
+        let shared = &*self.shared;
+        prepared.write(rest);
+        prepared.sort_all();
+        let mut progress = shared.progress();
+        match &mut progress.failure {
+            None | Some(Failure::DiskFull) => {}
+            Some(failure) => return Err(failure.error("write")),
+        }
+        let mut memtables = shared.memtables.write().unwrap_or_else(PoisonError::into_inner);
+        let next = Arc::new(memtables.active.successor());
+        next.forget_ranges_changed_by(&prepared);
+        let earlier = std::mem::replace(&mut memtables.active, next);
+        for memtable in [earlier, prepared].into_iter().filter(|it| it.bytes() > 0) {
+            memtables.sealed.push_back(memtable);
+            progress.sealed += 1;
+        }
+        shared.changed.notify_all();
+        Ok(())
+    }
+
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let stamp = self.shared.tables.stamp();
         let memtables = self.shared.memtables();
@@ -195,7 +235,7 @@ impl LsmStore {
     pub(super) fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         let memtables = self.shared.memtables();
         memtables.active.prefetch(tree, keys);
-        if let Some(sealed) = &memtables.sealed {
+        for sealed in &memtables.sealed {
             sealed.prefetch(tree, keys);
         }
     }
@@ -258,7 +298,7 @@ impl LsmStore {
         for memtable in memtables.newest_first() {
             Tree::of_keyspace(keyspace).into_iter().for_each(|tree| memtable.forget(tree));
         }
-        let (postponed, sealed) = (memtables.postponed.clone(), memtables.sealed.clone());
+        let (postponed, sealed) = (memtables.postponed.clone(), memtables.sealed.front().cloned());
         drop(memtables);
         shared.tables.rewrite_redo(keyspace, postponed.as_deref(), sealed.as_deref())?;
         shared.tables.drop_keyspace(keyspace)
@@ -299,7 +339,8 @@ impl Shared {
         let mut held = vec![MemtableView { number: active.hold(), memtable: active }];
         let closed = memtables.closed().rev().cloned();
         held.extend(closed.map(|memtable| MemtableView { memtable, number: NEWEST }));
-        (held, self.tables.view(stamp, memtables.closed()))
+        let flushed = memtables.postponed.iter().chain(memtables.sealed.front());
+        (held, self.tables.view(stamp, flushed))
     }
 
     /// Waits until the active memtable has space.
@@ -329,9 +370,10 @@ impl Shared {
     /// Seals the active memtable, unless it is empty or the one before is not flushed.
     fn seal(&self, progress: &mut Progress) {
         let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
-        if memtables.sealed.is_none() && memtables.active.bytes() > 0 {
+        if memtables.sealed.is_empty() && memtables.active.bytes() > 0 {
             let next = Arc::new(memtables.active.successor());
-            memtables.sealed = Some(std::mem::replace(&mut memtables.active, next));
+            let full = std::mem::replace(&mut memtables.active, next);
+            memtables.sealed.push_back(full);
             progress.sealed += 1;
             self.changed.notify_all();
         }
@@ -348,7 +390,7 @@ impl Shared {
         lower_priority();
         let mut progress = self.progress();
         loop {
-            let Some(memtable) = self.memtables().sealed.clone() else {
+            let Some(memtable) = self.memtables().sealed.front().cloned() else {
                 if progress.is_stopping {
                     return;
                 }
@@ -361,22 +403,26 @@ impl Shared {
             let flushing = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
             let flushed = self.flush(&memtable, is_whole);
             self.tables.compactions.wake();
-            drop(memtable);
             progress = self.progress();
             // A drop of a keyspace must find the memtables either before or after the flush.
             let flushed = flushed.map_err(Failure::of).map(|postponed| {
                 let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
-                (memtables.sealed, memtables.postponed) = (None, postponed.map(Arc::new));
+                memtables.sealed.pop_front();
+                memtables.postponed = postponed.map(Arc::new);
             });
             drop(flushing);
             self.lacks_space.store(matches!(flushed, Err(Failure::DiskFull)), Ordering::Relaxed);
             match flushed {
                 Ok(()) => {
                     progress.wants_whole_flush &= self.memtables().postponed.is_some();
-                    progress.flushed = progress.sealed;
+                    progress.flushed = progress.sealed - self.memtables().sealed.len() as u64;
                     progress.failure = None;
                     self.seal_if_full(&mut progress);
                     self.changed.notify_all();
+                    // Freeing a large memtable takes too long to hold a lock.
+                    drop(progress);
+                    drop(memtable);
+                    progress = self.progress();
                 }
                 Err(Failure::DiskFull) => {
                     self.tables.compactions.request_space();
@@ -407,9 +453,9 @@ impl Shared {
         let waited = self.changed.wait_timeout(progress, pause);
         let (progress, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() && memtables.sealed.is_none() {
+        if waited.timed_out() && memtables.sealed.is_empty() {
             // It is not counted, or a persist would take it for the active memtable.
-            memtables.sealed = Some(Arc::default());
+            memtables.sealed.push_back(Arc::default());
         }
         progress
     }

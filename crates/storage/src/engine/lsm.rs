@@ -35,6 +35,9 @@ use super::tree::{KeyRange, Tree, can_exist};
 use super::verify::{FileVerifier, TableVerifier, verify_blocks};
 use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
 
+/// A batch with fewer changes is not worth a flush of its own.
+const PREPARED_CHANGES_MIN: usize = 1 << 15;
+
 /// Ordered keys on disk.
 pub struct LsmEngine {
     store: LsmStore,
@@ -260,11 +263,26 @@ impl Engine for LsmEngine {
         Box::new(RescueView { view: self.view(), memtables, trees, gaps: gaps.clone() })
     }
 
-    fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+    fn prepare(&self, batch: &mut WriteBatch) {
+        if batch.len() >= PREPARED_CHANGES_MIN
+            && !batch.has_ranges()
+            && check_batch(batch).is_ok()
+            && batch.ops().iter().all(|op| written_placeholder(op).is_none())
+            && self.store.wait_for_flushes()
+        {
+            batch.prepare();
+        }
+    }
+
+    fn write(&self, mut batch: WriteBatch) -> Result<(), EngineError> {
         check_batch(&batch)?;
+        let prepared = batch.take_prepared();
         let batch = if batch.has_ranges() { self.without_ranges(batch)? } else { batch };
         let placeholders: Vec<_> = batch.ops().iter().filter_map(written_placeholder).collect();
-        self.store.write(batch)?;
+        match prepared {
+            Some(prepared) => self.store.write_prepared(prepared, batch)?,
+            None => self.store.write(batch)?,
+        }
         // Noted after the write, because `damaged_values` forgets what the engine does not have.
         for (tree, key, stored) in placeholders {
             self.store.tables().values().note_placeholder(tree, &key, &stored);

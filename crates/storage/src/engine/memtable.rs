@@ -239,6 +239,22 @@ impl Memtable {
         Self { state: RwLock::new(next), ..Self::default() }
     }
 
+    /// Sorts the changes of all trees, so that no reader has to.
+    pub(super) fn sort_all(&self) {
+        let trees: Vec<Tree> = self.read_state().trees.keys().copied().collect();
+        trees.into_iter().for_each(|tree| drop(self.sorted(tree)));
+    }
+
+    /// Forgets the deleted ranges in which a memtable that goes below this one has changes.
+    pub(super) fn forget_ranges_changed_by(&self, below: &Self) {
+        let mut state = self.write_state();
+        for tree in state.deleted.keys().copied().collect::<Vec<_>>() {
+            state.change_deleted(tree, |ranges| {
+                ranges.retain(|it| below.chunk(tree, it, Direction::Forward, NEWEST, 1).is_empty());
+            });
+        }
+    }
+
     /// A range around `key` that is empty for a view at `number` whose newest memtable is this one.
     pub(super) fn deleted_range(
         &self,

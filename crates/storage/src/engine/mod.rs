@@ -162,6 +162,13 @@ pub trait Engine: Send + Sync {
         let _ = (tree, keys);
     }
 
+    /// Does most of the work of writing a large batch in advance, so that [`Engine::write`] is short.
+    /// It may block, and changes nothing in the engine. The batch may then no longer list its changes.
+    /// More can be added, except for range deletes that cover one of these keys.
+    fn prepare(&self, batch: &mut WriteBatch) {
+        let _ = batch;
+    }
+
     /// A view of everything written so far.
     fn view(&self) -> Box<dyn ReadView>;
 

@@ -16,11 +16,15 @@ fn key(number: u32) -> Bytes {
 }
 
 fn write(engine: &LsmEngine, tree: Tree, keys: Range<u32>, value: Option<&'static str>) {
+    engine.write(batch_of(tree, keys, value)).unwrap();
+}
+
+fn batch_of(tree: Tree, keys: Range<u32>, value: Option<&'static str>) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for number in keys {
         batch.set(tree, key(number), value.map(Bytes::from));
     }
-    engine.write(batch).unwrap();
+    batch
 }
 
 fn keys_of(scan: Scan<'_>) -> Vec<Bytes> {
@@ -67,7 +71,7 @@ fn deleted_keys_are_passed_at_most_once() {
 
 #[test]
 fn jumps_over_deleted_keys_change_no_result() {
-    for (seed, tree) in [(1, TREE), (2, Tree::Meta)] {
+    for (seed, tree) in [(1, TREE), (2, Tree::Meta), (3, TREE), (4, Tree::Meta)] {
         let dir = tempfile::tempdir().unwrap();
         let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
         let mut rng = Rng::new(seed);
@@ -80,7 +84,11 @@ fn jumps_over_deleted_keys_change_no_result() {
             let value = rng.chance(2, 3).then_some("v");
             let from = rng.below(1000) as u32;
             let keys = from..from + 1 + rng.below(if value.is_some() { 3 } else { 300 }) as u32;
-            write(&engine, tree, keys.clone(), value);
+            let mut batch = batch_of(tree, keys.clone(), value);
+            if seed > 2 && rng.chance(1, 8) {
+                batch.prepare();
+            }
+            engine.write(batch).unwrap();
             live.retain(|number| !keys.contains(number));
             live.extend(keys.clone().filter(|_| value.is_some()));
             keys.for_each(|number| drop(changes.insert(key(number), value.map(Bytes::from))));
@@ -124,4 +132,28 @@ fn first_scan_after_a_restart_jumps_over_many_deleted_keys() {
     let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
     let passed = list(&engine, &*engine.view(), TREE, 2);
     assert!(passed < 300, "{passed}");
+}
+
+#[test]
+fn prepared_batch_takes_effect_in_the_order_of_the_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
+    let mut batch = batch_of(TREE, 1..40_000, Some("prepared"));
+    engine.prepare(&mut batch);
+    assert!(batch.ops().is_empty() && !batch.is_empty());
+    write(&engine, TREE, 0..4, Some("earlier"));
+    let before = engine.view();
+    batch.put(TREE, key(2), "added");
+    engine.write(batch).unwrap();
+    write(&engine, TREE, 3..4, Some("later"));
+
+    let values =
+        |view: &dyn ReadView| [0, 1, 2, 3].map(|n| view.get(TREE, &key(n)).unwrap().unwrap());
+    let expected = ["earlier", "prepared", "added", "later"];
+    assert_eq!(values(&*before), ["earlier"; 4]);
+    assert_eq!(values(&*engine.view()), expected);
+    engine.persist().unwrap();
+    drop((before, engine));
+    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
+    assert_eq!(values(&*engine.view()), expected);
 }

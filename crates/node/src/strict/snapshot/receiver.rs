@@ -24,6 +24,7 @@ use super::staged as staged_snapshot;
 use super::staged::StagedSnapshot;
 use super::state::{Piece, SnapshotReceiver, Stage};
 use crate::chunk_window::{EarlyChunks, PULL_INTERVAL};
+use crate::offload::TaskState;
 use crate::records::{self, Held};
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
@@ -338,7 +339,7 @@ impl Replica {
         }
         turn.engine.write(batch).map_err(|e| e.to_string())?;
         let reason = format!("snapshot up to entry {index} is being installed");
-        self.condition = ReplicaState::Rebuilding { reason };
+        self.give_up_state(ReplicaState::Rebuilding { reason });
         if let Some(incoming) = &mut self.incoming {
             incoming.stage = Stage::Installing(Box::new(writer));
         }
@@ -415,7 +416,9 @@ impl Replica {
         // Other replicas may be waiting for these keys, or for a split in the snapshot.
         turn.described.push(self.descriptor.clone());
         staged_snapshot::remove(&mut last, shard, staged_snapshot.chunks);
-        turn.engine.write(last).map_err(|e| e.to_string())
+        turn.engine.write(last).map_err(|e| e.to_string())?;
+        self.task = turn.open_if_large(shard, self.descriptor.keyspace, self.key_range());
+        Ok(())
     }
 
     /// Opens the new state and notifies Raft, once the installation is persisted.
@@ -423,16 +426,17 @@ impl Replica {
         let Some(incoming) = self.incoming.take_if(|it| it.is_complete()) else { return };
         let shard = self.descriptor.shard;
         let StagedSnapshot { index, term, membership, .. } = incoming.staged_snapshot;
+        let opened = self.task.take().and_then(TaskState::into_opened);
         if incoming.is_for_witness {
             atoll_base::cov_mark!("a witness began");
             self.condition = ReplicaState::Witness;
             self.release_keys_as_witness(turn);
         } else {
-            match self.open_installed(index, turn) {
+            match self.open_installed(opened, index, turn) {
                 Ok(state_machine) => {
                     self.watches.narrow(&self.held.range, turn);
                     self.watches.reset(state_machine.revision());
-                    self.condition = ReplicaState::Serving(Box::new(state_machine));
+                    self.condition = ReplicaState::Serving(state_machine.into());
                 }
                 Err(reason) => return self.damaged(reason, turn),
             }
@@ -449,13 +453,19 @@ impl Replica {
         self.catalog_changed = shard == atoll_base::ShardId::SYSTEM;
     }
 
-    /// Opens the state machine of the snapshot installed at `index`.
-    fn open_installed(&self, index: LogIndex, turn: &TurnContext) -> Result<StateMachine, String> {
+    /// Opens the state machine of the snapshot installed at `index`, unless a task has `opened` it.
+    fn open_installed(
+        &self,
+        opened: Option<StateMachine>,
+        index: LogIndex,
+        turn: &TurnContext,
+    ) -> Result<StateMachine, String> {
         let (shard, keyspace) = (self.descriptor.shard, self.descriptor.keyspace);
         let limits = turn.config.limits.state_machine.clone();
-        let state_machine =
-            StateMachine::open(shard, keyspace, self.key_range(), limits, turn.engine.as_ref())
-                .map_err(|e| format!("installed snapshot can't be opened: {e}"))?;
+        let open = || StateMachine::open(shard, keyspace, self.key_range(), limits, &*turn.engine);
+        let state_machine = opened
+            .map_or_else(open, Ok)
+            .map_err(|e| format!("installed snapshot can't be opened: {e}"))?;
         match state_machine.applied() {
             applied if applied == index => Ok(state_machine),
             applied => Err(format!("snapshot ends at {applied}, not {index}")),

@@ -22,7 +22,7 @@ use atoll_cluster::{
 use atoll_node::health::ClockReading;
 use atoll_node::{
     CatchUpQueue, DamagedShards, Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output,
-    RaftSettings,
+    RaftSettings, Task,
 };
 use atoll_raft::Role;
 use atoll_state_machine::{Command, Op, PutOp, Reply, TimeDispute, TxnOp};
@@ -40,6 +40,7 @@ pub struct Node {
     pub disk: MemDisk,
     pub engine: MemEngine,
     pub inputs: Vec<Input>,
+    pub tasks: Vec<Task>,
     pub is_up: bool,
     /// How often its lane had the engine persisted.
     pub persists: usize,
@@ -72,6 +73,8 @@ pub struct Cluster {
     pub cut: BTreeSet<NodeId>,
     /// Nodes whose log writes never complete.
     pub stalled: BTreeSet<NodeId>,
+    /// Nodes whose tasks do not end.
+    pub holds_tasks: BTreeSet<NodeId>,
     /// Nodes that are not told the cluster's format.
     pub misses_format: BTreeSet<NodeId>,
     pub loses: Loses,
@@ -110,6 +113,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             stalled: BTreeSet::new(),
             misses_format: BTreeSet::new(),
+            holds_tasks: BTreeSet::new(),
             keeps_nothing: false,
             loses: Box::new(|_, _, _| false),
             answers: Vec::new(),
@@ -183,6 +187,7 @@ impl Cluster {
             disk,
             engine,
             inputs,
+            tasks: Vec::new(),
             is_up: true,
             persists: 0,
             damaged_shards: DamagedShards::default(),
@@ -231,6 +236,10 @@ impl Cluster {
         for id in ids {
             let node = self.nodes.get_mut(&id).unwrap();
             node.limit_format((!self.misses_format.contains(&id)).then_some(self.format_max));
+            if !self.holds_tasks.contains(&id) {
+                let results = node.tasks.drain(..).map(|task| task.run(&node.engine));
+                node.inputs.extend(results.map(Input::TaskDone));
+            }
             let due = node.lane.next_deadline().is_some_and(|at| at <= self.now);
             if !node.is_up || (node.inputs.is_empty() && !due) {
                 continue;
@@ -248,6 +257,7 @@ impl Cluster {
             if node.lane.needs_catch_up_queue() {
                 node.catch_up_queue.exchange(&mut node.lane);
             }
+            node.tasks.append(&mut output.tasks);
             self.answers.append(&mut output.answers);
             mail.extend(output.messages.into_iter().map(|(to, m)| (id, to, m)));
             if let Some(write) = output.write.filter(|_| !self.stalled.contains(&id)) {

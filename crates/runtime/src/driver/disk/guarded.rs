@@ -255,6 +255,12 @@ impl Engine for GuardedEngine {
         Box::new(GuardedView { inner: self.inner.long_view(trees), guard: self.guard.clone() })
     }
 
+    fn prepare(&self, batch: &mut WriteBatch) {
+        if !RecordsCopy::is_changed_by(batch) {
+            self.inner.prepare(batch);
+        }
+    }
+
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         work::add(batch.len());
         let changes_records = RecordsCopy::is_changed_by(&batch);

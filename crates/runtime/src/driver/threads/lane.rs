@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use atoll_base::LaneId;
 use atoll_cluster::scrub::ScrubResponse;
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse};
-use atoll_node::{Input, Lane, Output};
+use atoll_node::{Input, Lane, Output, Task};
 use atoll_wire::v1::StageTimes;
 
 use super::running::Running;
@@ -16,7 +16,7 @@ use super::traffic::TrafficLog;
 use crate::driver::disk::guarded::restart_for_rebuild;
 use crate::driver::metrics::node_metrics::observe;
 use crate::driver::node_context::NodeContext;
-use crate::driver::queues::mailbox::Taken;
+use crate::driver::queues::mailbox::{Mailbox, Taken};
 use crate::driver::queues::work::{LogJob, MaintenanceJob};
 use crate::driver::threads::scheduler::{Place, Turns};
 use crate::mutex::lock;
@@ -27,14 +27,23 @@ pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::R
     let scheduler = ctx.lanes.scheduler(id).clone();
     let timer = StageTimer::new(ctx.diagnostics.stage_time_min());
     let (output, traffic) = Default::default();
-    let driver = LaneDriver { lane, id, ctx, output, traffic, timer, turned: None };
-    Running::start(name, move || scheduler.run(Box::new(driver)))
+    // A replica has only a few tasks at a time, so the queue needs no limit.
+    let tasks = Arc::new(Mailbox::new(usize::MAX));
+    let offload = super::offload::start(tasks.clone(), id, ctx.clone())?;
+    let driver =
+        LaneDriver { lane, id, ctx, tasks: tasks.clone(), output, traffic, timer, turned: None };
+    Running::start(name, move || {
+        scheduler.run(Box::new(driver));
+        tasks.close();
+        offload.join();
+    })
 }
 
 struct LaneDriver {
     lane: Lane,
     id: LaneId,
     ctx: Arc<NodeContext>,
+    tasks: Arc<Mailbox<Task>>,
     output: Output,
     traffic: TrafficLog,
     timer: StageTimer,
@@ -107,6 +116,7 @@ impl Turns for LaneDriver {
         complete_usage(&mut output.answers, &self.traffic, ctx);
         let stages = self.timer.on_output(output, took, turned);
         process_output(output, stages, self.id, ctx);
+        output.tasks.drain(..).for_each(|task| self.tasks.push(task));
         observe(&ctx.metrics.lane_output, turned.elapsed());
     }
 

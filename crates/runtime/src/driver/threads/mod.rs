@@ -4,6 +4,7 @@ pub(super) mod lane;
 pub(super) mod log;
 pub(super) mod maintenance;
 pub(super) mod network_threads;
+mod offload;
 mod running;
 pub(super) mod scheduler;
 mod stages;

@@ -15,6 +15,11 @@ impl Running {
 
     /// Waits for the thread to exit. A panic aborts the process, so it is never observed here.
     pub(crate) async fn ended(self) {
-        let _ = tokio::task::spawn_blocking(move || drop(self.0.join())).await;
+        let _ = tokio::task::spawn_blocking(move || self.join()).await;
+    }
+
+    /// The same for a thread that may block.
+    pub(super) fn join(self) {
+        drop(self.0.join());
     }
 }

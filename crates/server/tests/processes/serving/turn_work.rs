@@ -6,15 +6,15 @@ use atoll_base::{KeyspaceId, LeaseId, VersionVector};
 use atoll_client::{Code, Keys, Keyspace, Previous};
 use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_state_machine::{
-    Compare, CompareTarget, Guard, GuardedOp, KeyEnd, Op, Relation, Replaces, Token, TxnOp,
-    TxnStep, Write,
+    Compare, CompareTarget, Guard, GuardedOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Replaces,
+    Token, TxnOp, TxnStep, Write,
 };
 
 use super::LONG;
 use crate::harness::{Cluster, done};
 
-/// A transaction that is refused for its visits has cost half of this.
-const TURN_WORK_MAX: u64 = 1_000_000;
+/// A few times the rows above which an entry is applied on another thread.
+const TURN_WORK_MAX: u64 = 150_000;
 /// So many that a transaction which reads all of them 120 times is refused.
 pub(super) const KEYS: u64 = 5000;
 
@@ -45,7 +45,7 @@ async fn transaction_of_many_range_compares_occupies_no_lane() {
     let txn = TxnOp { compares: vec![compare; 1000], ..TxnOp::default() };
     assert_eq!(keyspace.apply(Op::Txn(txn)).await.unwrap_err().code, Code::TooLarge);
     let work = check_turns(&cluster, "1,000 compares");
-    assert!(work > TURN_WORK_MAX / 4, "the metric has missed the visits: {work} units");
+    assert!(work > 3 * KEYS, "the metric has missed the visits: {work} units");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,4 +111,26 @@ async fn keepalive_of_many_leases_occupies_no_lane() {
     let refusal = keyspace.ask(RequestBody::KeepAlive { leases }).await.err();
     check_turns(&cluster, "a keepalive of 1,200,000 leases");
     assert_eq!(refusal.map(|failure| failure.code), Some(Code::TooLarge));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn split_merge_and_end_of_a_large_lease_occupy_no_lane() {
+    let cluster = start().await;
+    let (keyspace, _) = cluster.keyspace(&cluster.client(LONG).await, "data", &[]).await;
+    let id = LeaseId(7);
+    let grant = LeaseOp::Grant { id: Some(id), ttl_ms: 3_600_000, lock_delay_ms: 0 };
+    keyspace.apply(Op::Lease(grant)).await.unwrap();
+    for part in 0..60 {
+        let put =
+            |n| PutOp { key: format!("a{part:02}{n}").into(), lease: Some(id), ..PutOp::default() };
+        let then = (0..1000).map(put).map(TxnStep::Put).collect();
+        keyspace.apply(Op::Txn(TxnOp { then, ..TxnOp::default() })).await.unwrap();
+    }
+    for change in ["split", "merge"] {
+        done(&cluster, &["keyspace", change, "data", "--at=a01"]).await;
+        check_turns(&cluster, change);
+    }
+    keyspace.apply(Op::Lease(LeaseOp::Revoke { id })).await.unwrap();
+    check_turns(&cluster, "the end of a lease with 60,000 keys");
+    assert_eq!(keyspace.delete_range(Keys::all(), Previous::Drop).await.unwrap().count, 0);
 }

@@ -8,7 +8,7 @@ use super::{BYTES_MAX, LockTable, Step};
 use crate::shares::{Share, User};
 
 /// The number and the bytes of each user's claims, semaphores and delayed locks.
-#[derive(Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Usage(BTreeMap<User, (u64, u64)>);
 
 impl Usage {

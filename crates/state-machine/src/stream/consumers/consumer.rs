@@ -82,7 +82,7 @@ impl Open {
 }
 
 /// A worker of the consumer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub(crate) worker: Worker,
     pub(crate) prefetch: u64,
@@ -123,7 +123,7 @@ pub(crate) enum Failed {
 }
 
 /// Made by [`Consumer::new`]; the default only supplies its empty fields.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Consumer {
     /// Against whose share the consumer and its workers count.
     pub(crate) owner: Option<User>,

@@ -30,7 +30,7 @@ pub(crate) struct Usage {
 }
 
 /// The usage of all consumers of a shard, and of those of each user.
-#[derive(PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct UsageTotals {
     pub(crate) all: Usage,
     by_owner: BTreeMap<Option<User>, Usage>,

@@ -17,7 +17,7 @@ const STEPS_PER_PERIOD: u64 = 100;
 /// The end of a pause that lasts until it is resumed.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct DeliveryLimits {
     /// When the pause ends.
     pub(crate) pause: Option<Timestamp>,

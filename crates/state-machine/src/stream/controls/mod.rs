@@ -31,7 +31,7 @@ use crate::effect::StreamEffect;
 use crate::limits::ITEM_BYTES;
 
 /// The controls of one stream.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(super) struct Controls {
     /// Only those that are paused or have a limit.
     pub(super) consumers: BTreeMap<Bytes, DeliveryLimits>,

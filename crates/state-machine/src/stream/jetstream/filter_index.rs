@@ -13,7 +13,7 @@ use crate::stream::consumers::consumer::Consumer;
 type Entry = (Bytes, Bytes);
 
 /// The filters of a stream's consumers.
-#[derive(PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FilterIndex(Vec<Entry>);
 
 /// The filters that share their first `matched` bytes.

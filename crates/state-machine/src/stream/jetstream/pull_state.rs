@@ -13,7 +13,7 @@ use crate::stream::consumers::delay::Now;
 pub(crate) const REPORTED: Timestamp = Timestamp(0);
 
 /// The state of a pull consumer.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct PullState {
     pub(crate) options: PullOptions,
     /// A serial number of the shard, so that a consumer that is created again has another one.

@@ -14,7 +14,7 @@ const IDS_MAX: usize = 100_000;
 pub(crate) type Published = (u64, Timestamp);
 
 /// The ids of one stream, with the offsets of their messages.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct MessageIds {
     /// The deduplication window, unless it is the default.
     pub(crate) window_ms: Option<u64>,
