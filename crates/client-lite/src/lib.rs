@@ -115,7 +115,6 @@ pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
 pub use atoll_cluster::usage::{
     ClusterUsage, NodeCatchUp, NodeUsage, ShardUsage, StoredSize, Traffic,
 };
-pub use atoll_cluster::watch_position::WatchPosition;
 pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,
@@ -139,6 +138,7 @@ pub use kv::load::{LoadedKeyspace, Loader};
 pub use kv::past::KeyVersion;
 #[doc(hidden)]
 pub use kv::past::rfc3339;
+pub use kv::position::WatchPosition;
 pub use kv::rewind::{Rewind, RewindAction, RewindReport};
 pub use kv::scan::{Page, Scan};
 pub use kv::snapshot::{Snapshot, SnapshotKeyspace, SnapshotPart};

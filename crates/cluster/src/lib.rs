@@ -15,8 +15,6 @@
 //! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
 //! - [`txn`]: transactions over several shards; [`snapshot`]: several shards at one moment.
 //! - [`lease_walk`]: visits the copies of a lease after splits.
-//! - [`watch_position`], [`stream_position`]: where a watch or a reader resumes.
-//! - [`worker_progress`]: which reports a worker of a stream must send.
 //! - [`subjects`]: publish-subscribe: which subscriptions and peers get a message.
 
 mod answer_form;
@@ -44,12 +42,9 @@ pub mod scrub;
 pub mod shared_map;
 pub mod snapshot;
 pub mod stream;
-pub mod stream_position;
 pub mod subjects;
 pub mod txn;
 pub mod usage;
-pub mod watch_position;
-pub mod worker_progress;
 
 pub use answer_form::AnswerForm;
 pub use catalog::Catalog;

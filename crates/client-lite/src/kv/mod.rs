@@ -13,6 +13,7 @@ pub(crate) mod large_delete;
 pub(crate) mod leaderless;
 pub(crate) mod load;
 pub(crate) mod past;
+pub(crate) mod position;
 mod read_ahead;
 pub(crate) mod rewind;
 pub(crate) mod scan;

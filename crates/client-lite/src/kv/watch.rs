@@ -22,7 +22,6 @@ use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
 use atoll_client_connection::observer::{HeldBytes, inherited};
 use atoll_cluster::call::Call;
-use atoll_cluster::watch_position::WatchPosition;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
@@ -30,6 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
+use super::position::WatchPosition;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 use crate::rpc::map::Route;

@@ -9,7 +9,7 @@
 //! a node, so is a response for which the node has no memory.
 //!
 //! A message in the queue cannot fail: the worker reports which messages its program has received
-//! (`worker_progress`), and lets the program work on a suspect alone (`suspects`).
+//! (`progress`), and lets the program work on a suspect alone (`suspects`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,10 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use super::Stream;
-use super::StreamPosition;
 use super::acks::{AckQueue, AckTask};
 use super::delivery::Delivery;
 use super::membership::{AwaySince, Joining, Membership, RETRY_BACKOFF, is_transient};
+use super::position::StreamPosition;
 use super::suspects::Isolation;
 use super::turns::Turns;
 use crate::locks::{SESSION_TTL, lock_session};

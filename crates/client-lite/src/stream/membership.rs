@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use atoll_api::{StreamOp, Token, Worker, WorkerReport, WorkerState};
 use atoll_base::{Code, Failure, Retry};
-use atoll_cluster::worker_progress::{Progress, Report};
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::Stream;
+use super::progress::{Progress, Report};
 use crate::locks::cleanup::{ATTEMPT_TIMEOUT, is_unanswered, until_answered};
 use crate::locks::{LeaseState, LockSession};
 

@@ -9,6 +9,8 @@ mod gateway;
 mod membership;
 mod partition_reader;
 mod partitions;
+mod position;
+mod progress;
 mod publisher;
 pub mod pull;
 pub(crate) mod queues;
@@ -28,10 +30,10 @@ use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse}
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-pub use atoll_cluster::stream_position::StreamPosition;
 pub use consumer::{Consumer, ConsumerBuilder};
 pub use delivery::Delivery;
 pub(crate) use delivery::Settlement;
+pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
 

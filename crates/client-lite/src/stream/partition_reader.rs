@@ -13,8 +13,8 @@ use atoll_cluster::{MessagesQuery, ReadFrom};
 use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 
-use super::StreamPosition;
 use super::partitions::birth;
+use super::position::StreamPosition;
 use super::read_cursor::ReadCursor;
 
 /// Concurrent reads of a partition's first message.

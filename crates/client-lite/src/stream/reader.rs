@@ -9,9 +9,9 @@ use atoll_client_connection::clock::millis;
 use atoll_cluster::{MessagesQuery, ReadFrom};
 
 use super::Stream;
-use super::StreamPosition;
 use super::partition_reader::PartitionReader;
 use super::partitions::is_missing;
+use super::position::StreamPosition;
 use super::read_cursor::ReadCursor;
 
 /// Messages in one page, at most.

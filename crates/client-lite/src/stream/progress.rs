@@ -7,20 +7,16 @@ use atoll_api::{Token, WorkerState};
 
 /// A report without the names of its worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Report {
-    /// Counts the reports from 1.
-    pub number: u64,
-    /// The program has received the deliveries up to this token.
-    pub started: Token,
-    /// What the program does now.
-    pub state: WorkerState,
+pub(super) struct Report {
+    pub(super) number: u64,
+    pub(super) started: Token,
+    pub(super) state: WorkerState,
 }
 
-/// The progress of one worker.
 #[derive(Default)]
-pub struct Progress {
+pub(super) struct Progress {
     /// The last delivery that the worker has fetched.
-    pub fetched: Token,
+    pub(super) fetched: Token,
     /// The last one that the program got, or that was skipped.
     passed: Token,
     /// The value of `passed` at the previous tick.
@@ -46,7 +42,7 @@ impl Progress {
     }
 
     /// Whether this delivery was fetched twice.
-    pub fn has_passed(&self, token: Token) -> bool {
+    pub(super) fn has_passed(&self, token: Token) -> bool {
         token <= self.passed
     }
 
@@ -54,7 +50,7 @@ impl Progress {
     ///
     /// A busy worker loses its oldest waiting messages first. So one reservation proves that it
     /// still has all later ones.
-    pub fn try_start(&mut self, token: Token, is_suspect: bool) -> bool {
+    pub(super) fn try_start(&mut self, token: Token, is_suspect: bool) -> bool {
         if (is_suspect || self.last_busy > self.last_reservation) && token > self.reserved {
             return false;
         }
@@ -64,27 +60,26 @@ impl Progress {
     }
 
     /// Notes that another worker has taken a delivery.
-    pub fn skip(&mut self, token: Token) {
+    pub(super) fn skip(&mut self, token: Token) {
         self.passed = token;
     }
 
-    /// Notes that the program has acknowledged or failed a delivery.
-    pub fn on_settled(&mut self, token: Token) {
+    pub(super) fn on_settled(&mut self, token: Token) {
         self.unreported.remove(&token);
     }
 
     /// Has the next tick offer the deliveries that wait, which a pause or a limit may take back.
-    pub fn offer_waiting(&mut self) {
+    pub(super) fn offer_waiting(&mut self) {
         self.must_offer = self.fetched > self.passed;
     }
 
     /// Whether a tick may find something to report.
-    pub fn needs_tick(&self) -> bool {
+    pub(super) fn needs_tick(&self) -> bool {
         !self.unreported.is_empty() || self.fetched > self.passed || self.may_be_busy()
     }
 
     /// Returns the report that is due. A delivery that is settled before its second tick needs none.
-    pub fn tick(&mut self, is_program_away: bool) -> Option<Report> {
+    pub(super) fn tick(&mut self, is_program_away: bool) -> Option<Report> {
         let before = std::mem::replace(&mut self.passed_before, self.passed);
         let offers = std::mem::take(&mut self.must_offer) || is_program_away;
         let is_busy = self.fetched > self.passed && (offers || self.may_be_busy());
@@ -94,12 +89,12 @@ impl Progress {
     }
 
     /// Makes a report that changes nothing but the started deliveries.
-    pub fn report_started(&mut self) -> Report {
+    pub(super) fn report_started(&mut self) -> Report {
         self.report(if self.may_be_busy() { WorkerState::Busy } else { WorkerState::Asking })
     }
 
     /// Makes a report, which must be sent until it is answered.
-    pub fn report(&mut self, state: WorkerState) -> Report {
+    pub(super) fn report(&mut self, state: WorkerState) -> Report {
         self.last += 1;
         if state == WorkerState::Busy {
             self.last_busy = self.last;
@@ -111,8 +106,7 @@ impl Progress {
         Report { number: self.last, started: self.passed, state }
     }
 
-    /// Notes that the shard has applied a report.
-    pub fn on_confirmed(&mut self, Report { number, state, .. }: Report) {
+    pub(super) fn on_confirmed(&mut self, Report { number, state, .. }: Report) {
         if state != WorkerState::Busy {
             self.last_not_busy = self.last_not_busy.max(number);
         }

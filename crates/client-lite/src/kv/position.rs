@@ -27,13 +27,11 @@ impl WatchPosition {
         self
     }
 
-    #[doc(hidden)]
-    pub fn revisions(&self) -> &BTreeMap<ShardId, Revision> {
+    pub(crate) fn revisions(&self) -> &BTreeMap<ShardId, Revision> {
         &self.0
     }
 
-    #[doc(hidden)]
-    pub fn advance(&mut self, shard: ShardId, next: Revision) {
+    pub(crate) fn advance(&mut self, shard: ShardId, next: Revision) {
         let known = self.0.entry(shard).or_default();
         *known = next.max(*known);
     }
