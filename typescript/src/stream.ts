@@ -44,6 +44,8 @@ export interface StreamInfo {
     /** Messages that workers have. */
     held: bigint;
     /** Messages that wait for their next try. */
+    retrying?: bigint;
+    /** The same under its earlier name. */
     paused: bigint;
     failures: bigint;
     workers: bigint;
@@ -104,7 +106,7 @@ export class Stream {
       bytes: info.bytes,
       end: ends.join() || String(info.next),
       consumers: info.consumers.map(({ name, waiting, held, paused, failures, workers }) => {
-        return { name: name.toString(), waiting, held, paused, failures, workers };
+        return { name: name.toString(), waiting, held, retrying: paused, paused, failures, workers };
       }),
     };
   }

@@ -20,7 +20,7 @@ const JOIN: u8 = 35;
 const LEAVE: u8 = 36;
 const ACK: u8 = 37;
 const NAK: u8 = 38;
-const END_PAUSE: u8 = 39;
+const END_BACKOFF: u8 = 39;
 const END_HOLD: u8 = 40;
 pub(crate) const DELETE_CONSUMER: u8 = 41;
 pub(crate) const UPDATE: u8 = 44;
@@ -204,7 +204,7 @@ impl StreamOp {
             Self::Report(_) => REPORT,
             Self::Ack(_) => ACK,
             Self::Nak { .. } => NAK,
-            Self::EndPause { .. } => END_PAUSE,
+            Self::EndBackoff { .. } => END_BACKOFF,
             Self::EndHold { .. } => END_HOLD,
             Self::DeleteConsumer { .. } => DELETE_CONSUMER,
             Self::Update { .. } => UPDATE,
@@ -232,7 +232,7 @@ impl StreamOp {
                 delivery.encode(w);
                 w.optional(*pause_ms, Writer::varint);
             }
-            Self::EndPause { delivery, term } | Self::EndHold { delivery, term } => {
+            Self::EndBackoff { delivery, term } | Self::EndHold { delivery, term } => {
                 delivery.encode(w);
                 w.varint(term.0);
             }
@@ -292,10 +292,10 @@ impl StreamOp {
                 name: r.bytes("name of a control")?,
                 op: ControlOp::decode(r)?,
             },
-            END_PAUSE | END_HOLD => {
+            END_BACKOFF | END_HOLD => {
                 let (delivery, term) = (DeliveryId::decode(r)?, Term(r.varint("term")?));
                 match number {
-                    END_PAUSE => Self::EndPause { delivery, term },
+                    END_BACKOFF => Self::EndBackoff { delivery, term },
                     _ => Self::EndHold { delivery, term },
                 }
             }

@@ -202,15 +202,15 @@ pub enum StreamOp {
     },
     /// Acknowledges a message.
     Ack(DeliveryId),
-    /// A message could not be processed; it is delivered again after a pause.
+    /// A message could not be processed; it is delivered again after a backoff.
     Nak {
         /// The delivery.
         delivery: DeliveryId,
-        /// The pause, milliseconds; `None`: one that doubles with each failure.
+        /// The backoff, milliseconds; `None`: one that doubles with each failure.
         pause_ms: Option<u64>,
     },
-    /// The pause after a failure is over. Proposed by the leader only.
-    EndPause {
+    /// The backoff after a failure is over. Proposed by the leader only.
+    EndBackoff {
         /// The delivery that failed.
         delivery: DeliveryId,
         /// The proposing leader's term; the command is refused in an entry of another term.
@@ -281,7 +281,7 @@ impl StreamOp {
             | Self::Report(WorkerReport { stream, .. })
             | Self::Ack(DeliveryId { stream, .. })
             | Self::Nak { delivery: DeliveryId { stream, .. }, .. }
-            | Self::EndPause { delivery: DeliveryId { stream, .. }, .. }
+            | Self::EndBackoff { delivery: DeliveryId { stream, .. }, .. }
             | Self::EndHold { delivery: DeliveryId { stream, .. }, .. }
             | Self::Update { stream, .. }
             | Self::Redrive { stream, .. }
@@ -308,7 +308,7 @@ pub enum StreamStep {
     Nak {
         /// The delivery.
         delivery: DeliveryId,
-        /// The pause, milliseconds; `None`: one that doubles with each failure.
+        /// The backoff, milliseconds; `None`: one that doubles with each failure.
         pause_ms: Option<u64>,
     },
 }
@@ -380,8 +380,8 @@ pub struct Delivery {
 pub enum DeliveryState {
     /// The worker has the message.
     Held,
-    /// It failed, and the pause is not over.
-    Paused,
+    /// It failed, and the backoff is not over.
+    Retrying,
     /// Neither: the delivery has ended.
     Over,
 }
@@ -414,7 +414,7 @@ pub struct ConsumerInfo {
     pub waiting: u64,
     /// Messages assigned to workers and not acknowledged yet.
     pub held: u64,
-    /// Messages in the pause after a failure.
+    /// Messages that wait for their next try. This is unrelated to a pause of the consumer.
     pub paused: u64,
     /// Delayed messages below the cursor that are not due yet.
     pub delayed: u64,

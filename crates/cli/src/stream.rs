@@ -420,6 +420,7 @@ fn info_json(
             "cursor": consumer.cursor,
             "waiting": consumer.waiting,
             "held": consumer.held,
+            "retrying": consumer.paused,
             "paused": consumer.paused,
             "delayed": consumer.delayed,
             "spent": consumer.spent,
@@ -493,7 +494,8 @@ fn show(
         return Ok(());
     }
     let mut rows = table([
-        "consumer", "workers", "waiting", "held", "delayed", "paused", "spent", "failures", "lost",
+        "consumer", "workers", "waiting", "held", "delayed", "retrying", "spent", "failures",
+        "lost",
     ]);
     for consumer in &info.consumers {
         let numbers = [

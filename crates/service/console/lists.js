@@ -1,4 +1,4 @@
-// The Locks, Streams and Jobs tabs, each refreshed once a second.
+// The Locks, Streams and MapReduce tabs, each refreshed once a second.
 
 import { repeat, request } from './api.js';
 import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
@@ -25,7 +25,7 @@ const poll = (tab, toRows, empty, showMore) => (selection, signal, onError) => {
 
 export const locks = poll('locks', lockRows, 'No lock is held. Try: atoll lock report');
 const streamList = poll('streams', streamRows, 'No streams. Try: atoll stream create mail', showSchedules);
-export const jobs = poll('jobs', jobRows, 'No jobs. Try: atoll job run wordcount --input FILE');
+export const jobs = poll('jobs', jobRows, 'No MapReduce jobs. Try: atoll job run wordcount --input FILE');
 
 export function streams(selection, ...rest) {
   byId('stream-list').hidden = Boolean(selection.stream);

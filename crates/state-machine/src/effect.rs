@@ -112,8 +112,8 @@ pub enum StreamEffect {
         /// The worker.
         worker: Worker,
     },
-    /// A delivery failed; the message is redelivered after a pause.
-    Paused {
+    /// A delivery failed; the message is redelivered after a backoff.
+    Retrying {
         /// The delivery that failed.
         delivery: DeliveryId,
         /// The duration, in milliseconds.

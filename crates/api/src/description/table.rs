@@ -183,7 +183,7 @@ impl StreamOp {
                 resource: Some(Resource::Delivery(delivery.clone())),
                 ..read_write(Space::Frees)
             },
-            Self::EndPause { .. } => timer(),
+            Self::EndBackoff { .. } => timer(),
             Self::EndHold { delivery, .. } => {
                 Description { resource: Some(Resource::Delivery(delivery.clone())), ..timer() }
             }

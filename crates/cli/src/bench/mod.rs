@@ -32,7 +32,7 @@ enum Workload {
     Range,
     /// 90% reads, 10% writes
     Mixed,
-    /// Add 1 to random counters; --keys 1 makes one hot counter
+    /// Increment random keys; --keys 1 makes one hot key
     Increment,
 }
 

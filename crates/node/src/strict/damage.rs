@@ -166,7 +166,7 @@ impl Replica {
             _ if self.is_replayed(entry) => return false,
             Op::ExpireKeys => self.skipped.pause(OwnWork::KeyExpiry, entry.index, now),
             Op::Lease(LeaseOp::Expire { .. })
-            | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
+            | Op::Stream(StreamOp::EndBackoff { .. } | StreamOp::EndHold { .. }) => {
                 if let Some(due) = self.timers.proposed_timer(entry.index, &op) {
                     self.timers.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
                 }

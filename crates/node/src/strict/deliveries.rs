@@ -140,7 +140,7 @@ impl Deliveries {
                 let request = self.workers.remove(&(stream, consumer, worker));
                 self.over_limit.extend(request.map(|(caller, _)| caller));
             }
-            StreamEffect::Paused { .. }
+            StreamEffect::Retrying { .. }
             | StreamEffect::Held { .. }
             | StreamEffect::ControlDue(_)
             | StreamEffect::HoldEnded { .. } => {}

@@ -71,7 +71,7 @@ pub(crate) enum Due {
         lock: Bytes,
         number: u64,
     },
-    Pause(DeliveryId),
+    Backoff(DeliveryId),
     Hold(DeliveryId),
     /// The leader looks at the control, and proposes what is due.
     Control(ControlId),
@@ -87,7 +87,7 @@ impl Due {
             Self::Lease { id, birth } => Op::Lease(LeaseOp::Expire { id, birth, term }),
             Self::Wait { lock, place } => Op::Lock(LockOp::ExpireWait { lock, place, term }),
             Self::Delay { lock, number } => Op::Lock(LockOp::EndDelay { lock, number, term }),
-            Self::Pause(delivery) => Op::Stream(StreamOp::EndPause { delivery, term }),
+            Self::Backoff(delivery) => Op::Stream(StreamOp::EndBackoff { delivery, term }),
             Self::Hold(delivery) => Op::Stream(StreamOp::EndHold { delivery, term }),
             Self::Clean | Self::Control(_) => return None,
         })
@@ -97,8 +97,8 @@ impl Due {
     /// instead.
     fn is_live(&self, state_machine: &StateMachine) -> bool {
         match self {
-            Self::Pause(delivery) => {
-                state_machine.delivery_state(delivery) == DeliveryState::Paused
+            Self::Backoff(delivery) => {
+                state_machine.delivery_state(delivery) == DeliveryState::Retrying
             }
             Self::Hold(delivery) => state_machine.delivery_state(delivery) == DeliveryState::Held,
             Self::Lease { .. } | Self::Wait { .. } | Self::Delay { .. } | Self::Control(_) => true,
@@ -315,8 +315,8 @@ impl Timers {
             Effect::DelayEnded { lock, number } => {
                 self.unset(&Due::Delay { lock: lock.clone(), number: *number });
             }
-            Effect::Stream(StreamEffect::Paused { delivery, pause_ms }) => {
-                self.set(Due::Pause(delivery.clone()), *pause_ms, now);
+            Effect::Stream(StreamEffect::Retrying { delivery, pause_ms }) => {
+                self.set(Due::Backoff(delivery.clone()), *pause_ms, now);
             }
             Effect::Stream(StreamEffect::Held { delivery, hold_ms }) => {
                 self.set(Due::Hold(delivery.clone()), *hold_ms, now);

@@ -13,7 +13,7 @@
 //!
 //!   ready ──> held by a worker ──ack──> settled
 //!     ^            │ nak, end of the lease, held for too long
-//!     └── pause ───┤
+//!     └─ backoff ──┤
 //!                  └── no tries left: spent ──> appended to the dead-letter stream, settled
 //! ```
 //!
@@ -22,7 +22,7 @@
 //! reconnects resumes from its last token. Message traffic adds no revision: it would displace the
 //! history that watches need.
 //!
-//! Pauses (retry backoff) and holds (acknowledgement timeouts) are durations here and deadlines on
+//! Backoffs and holds (acknowledgement timeouts) are durations here and deadlines on
 //! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
 //! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
 //!
@@ -44,7 +44,7 @@
 //! | time | the latest stamp of any entry | the stamp of the entry, which may go back |
 //! | a work stream removes settled messages | at its head | anywhere, leaving gaps |
 //! | messages that wait for their key count against | [`OPEN_MAX`] | [`BLOCKED_MAX`] |
-//! | a last try that times out, with ordering by key | is spent at once | pauses first |
+//! | a last try that times out, with ordering by key | is spent at once | has a backoff first |
 //!
 //! - **STREAM-1** A published message has one offset, which is never used again. A duplicate id
 //!   returns the offset of its first message.

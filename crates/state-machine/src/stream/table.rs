@@ -181,11 +181,11 @@ impl StreamTable {
                 atoll_base::cov_mark!("a worker had a message for too long");
                 self.fail(&id, step, |found| found.time_out(id.offset, id.token, rules))?;
             }
-            StreamOp::EndPause { delivery, term } => {
+            StreamOp::EndBackoff { delivery, term } => {
                 step.check_term(term)?;
                 let DeliveryId { stream, consumer, offset, token } = delivery;
                 let found = self.consumer_mut(&stream, &consumer)?;
-                if !found.is_paused(offset, token) {
+                if !found.is_retrying(offset, token) {
                     let name = text(&stream);
                     let text = format!("message {offset} of {name} is not in pause {token}");
                     return refuse(Code::PreconditionFailed, text);

@@ -49,8 +49,8 @@ fn command(rng: &mut Rng, timers: &[Effect]) -> Op {
                 _ => StreamOp::Ack(delivery),
             }
         }
-        (20.., Some(Effect::Stream(StreamEffect::Paused { delivery, .. }))) => {
-            StreamOp::EndPause { delivery: delivery.clone(), term }
+        (20.., Some(Effect::Stream(StreamEffect::Retrying { delivery, .. }))) => {
+            StreamOp::EndBackoff { delivery: delivery.clone(), term }
         }
         _ => {
             let message = NewMessage {

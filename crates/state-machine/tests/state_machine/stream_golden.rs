@@ -84,7 +84,7 @@ fn commands() -> Vec<(&'static str, StreamOp)> {
         ("ack", StreamOp::Ack(delivery())),
         ("nak", StreamOp::Nak { delivery: delivery(), pause_ms: None }),
         ("nak with pause", StreamOp::Nak { delivery: delivery(), pause_ms: Some(300) }),
-        ("end pause", StreamOp::EndPause { delivery: delivery(), term }),
+        ("end pause", StreamOp::EndBackoff { delivery: delivery(), term }),
         ("end hold", StreamOp::EndHold { delivery: delivery(), term }),
         ("delete consumer", StreamOp::DeleteConsumer { stream, consumer }),
     ]

@@ -200,7 +200,7 @@ fn key_stays_blocked_for_a_pause_after_its_last_try_timed_out() {
     let (delivery, term) = (shard.deliveries("by key").remove(0), Term(1));
     shard.run(StreamOp::EndHold { delivery: delivery.clone(), term }).unwrap();
     assert_eq!(shard.held("by key"), []);
-    shard.run(StreamOp::EndPause { delivery, term }).unwrap();
+    shard.run(StreamOp::EndBackoff { delivery, term }).unwrap();
     assert_eq!((shard.held("by key"), shard.status().messages), (vec![2], 1));
 }
 

@@ -95,7 +95,7 @@ impl World {
     }
 
     fn count(&mut self, effect: &Effect) {
-        if let Effect::Stream(StreamEffect::Paused { .. }) = effect {
+        if let Effect::Stream(StreamEffect::Retrying { .. }) = effect {
             *self.steps.entry("pause").or_default() += 1;
         }
     }
@@ -293,13 +293,13 @@ impl World {
     fn end_pause(&mut self) {
         let paused =
             self.replica.state_machine.timed().into_iter().filter_map(|effect| match effect {
-                Effect::Stream(StreamEffect::Paused { delivery, .. }) => Some(delivery),
+                Effect::Stream(StreamEffect::Retrying { delivery, .. }) => Some(delivery),
                 _ => None,
             });
         let paused: Vec<_> = paused.collect();
         if let Some(delivery) = self.rng.pick(&paused).cloned() {
             let name = (delivery.stream.clone(), delivery.consumer.clone(), delivery.offset);
-            self.done(StreamOp::EndPause { delivery, term: Term(1) });
+            self.done(StreamOp::EndBackoff { delivery, term: Term(1) });
             if self.last_pauses.remove(&name) {
                 self.failed(name, TRIES);
             }

@@ -81,7 +81,7 @@ impl Shard {
         for effect in self.0.state_machine.timed() {
             match effect {
                 Effect::Stream(StreamEffect::Held { delivery, .. }) => held.push(delivery.offset),
-                Effect::Stream(StreamEffect::Paused { delivery, .. }) => paused.push(delivery),
+                Effect::Stream(StreamEffect::Retrying { delivery, .. }) => paused.push(delivery),
                 _ => {}
             }
         }
@@ -90,7 +90,7 @@ impl Shard {
 
     fn end_pauses(&mut self) {
         for delivery in self.timers().1 {
-            self.run(StreamOp::EndPause { delivery, term: Term(1) }).unwrap();
+            self.run(StreamOp::EndBackoff { delivery, term: Term(1) }).unwrap();
         }
     }
 }

@@ -486,6 +486,7 @@ pub fn encode_stream_info(status: StreamStatus) -> pb::StreamInfoResponse {
         unacknowledged: info.unacknowledged,
         waiting: info.waiting,
         held: info.held,
+        retrying: info.paused,
         paused: info.paused,
         delayed: info.delayed,
         spent: info.spent,

@@ -22,8 +22,8 @@ use crate::shares::User;
 use crate::stream::jetstream::pull_state::PullState;
 
 /// The backoff after the first failure; doubles with each further one.
-const PAUSE_MIN_MS: u64 = 1000;
-const PAUSE_MAX_MS: u64 = 3_600_000;
+const BACKOFF_MIN_MS: u64 = 1000;
+const BACKOFF_MAX_MS: u64 = 3_600_000;
 
 /// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,8 +32,8 @@ pub(crate) enum State {
     Ready,
     /// It is assigned to a worker.
     Held { token: Token, place: u64 },
-    /// The delivery with this token failed; the message is redelivered after the pause.
-    Paused { token: Token, pause_ms: u64 },
+    /// The delivery with this token failed; the message is redelivered after the backoff.
+    Retrying { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,
     /// It was published with a delay. Format 2 does not store when that began.
@@ -118,7 +118,7 @@ impl Member {
 /// The state of a message after a failed delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Failed {
-    Paused { offset: u64, token: Token, pause_ms: u64 },
+    Retrying { offset: u64, token: Token, pause_ms: u64 },
     Spent,
 }
 
@@ -276,7 +276,7 @@ impl Consumer {
             let was_suspect = self.open.get(&offset).is_some_and(|open| open.is_suspect);
             failed.push(match progress.at_crash(token, was_suspect) {
                 AtCrash::Started => self.time_out(offset, token, rules),
-                AtCrash::Unknown => self.pause(offset, token, PAUSE_MIN_MS),
+                AtCrash::Unknown => self.back_off(offset, token, BACKOFF_MIN_MS),
                 AtCrash::Waiting => continue,
             });
             if let Some(open) = self.open.get_mut(&offset) {
@@ -357,7 +357,7 @@ impl Consumer {
                     pull.index(offset, due, open.failures);
                 }
             }
-            State::Ready | State::Paused { .. } => {}
+            State::Ready | State::Retrying { .. } => {}
         }
     }
 
@@ -375,7 +375,7 @@ impl Consumer {
                 self.delayed_since.remove(&(since.unwrap_or_default(), offset));
             }
             State::Sent { due, .. } => self.pull.iter_mut().for_each(|it| it.unindex(offset, due)),
-            State::Paused { .. } => {}
+            State::Retrying { .. } => {}
         }
     }
 
@@ -417,10 +417,10 @@ impl Consumer {
         }
     }
 
-    /// Whether the message is in the pause that followed the delivery with this token.
-    pub(crate) fn is_paused(&self, offset: u64, token: Token) -> bool {
+    /// Whether the message is in the backoff that followed the delivery with this token.
+    pub(crate) fn is_retrying(&self, offset: u64, token: Token) -> bool {
         let state = self.open.get(&offset).map(|open| open.state);
-        matches!(state, Some(State::Paused { token: now, .. }) if now == token)
+        matches!(state, Some(State::Retrying { token: now, .. }) if now == token)
     }
 
     pub(crate) fn end_pause(&mut self, offset: u64, rules: FormatRules) {
@@ -468,13 +468,13 @@ impl Consumer {
             self.set(offset, State::Spent);
             return Failed::Spent;
         }
-        let doubled = PAUSE_MIN_MS << failures.saturating_sub(1).min(12);
-        self.pause(offset, token, pause_ms.unwrap_or(doubled).min(PAUSE_MAX_MS))
+        let doubled = BACKOFF_MIN_MS << failures.saturating_sub(1).min(12);
+        self.back_off(offset, token, pause_ms.unwrap_or(doubled).min(BACKOFF_MAX_MS))
     }
 
-    fn pause(&mut self, offset: u64, token: Token, pause_ms: u64) -> Failed {
-        self.set(offset, State::Paused { token, pause_ms });
-        Failed::Paused { offset, token, pause_ms }
+    fn back_off(&mut self, offset: u64, token: Token, pause_ms: u64) -> Failed {
+        self.set(offset, State::Retrying { token, pause_ms });
+        Failed::Retrying { offset, token, pause_ms }
     }
 
     /// Counts the failure of a delivery that was taken from its worker by a timeout.
@@ -483,14 +483,14 @@ impl Consumer {
         if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
             return failed;
         }
-        self.pause(offset, token, PAUSE_MIN_MS)
+        self.back_off(offset, token, BACKOFF_MIN_MS)
     }
 
     fn is_last_try(&self, failures: u64) -> bool {
         self.tries > 0 && failures >= self.tries
     }
 
-    /// The pause gives a worker time to stop before another one gets the next message of the key.
+    /// The backoff gives a worker time to stop before another one gets the next message of the key.
     fn pauses_after_last_try(&self, rules: FormatRules) -> bool {
         self.by_key && rules.has(Feature::PauseAfterLastTry)
     }
@@ -534,7 +534,7 @@ impl Consumer {
                 + deferred.saturating_sub(not_due)
                 + count(|state| *state == State::Ready),
             held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),
-            paused: count(|state| matches!(state, State::Paused { .. })),
+            paused: count(|state| matches!(state, State::Retrying { .. })),
             delayed: self.delayed.len() as u64 + not_due,
             spent: self.spent.len() as u64,
             lost: self.lost,

@@ -286,10 +286,10 @@ impl StreamTable {
     ) {
         match failed {
             Failed::Spent => drop(self.with_spent.insert(stream.clone())),
-            Failed::Paused { offset, token, pause_ms } => {
+            Failed::Retrying { offset, token, pause_ms } => {
                 let (stream, consumer) = (stream.clone(), consumer.clone());
                 let delivery = DeliveryId { stream, consumer, offset, token };
-                step.effects.push(Effect::Stream(StreamEffect::Paused { delivery, pause_ms }));
+                step.effects.push(Effect::Stream(StreamEffect::Retrying { delivery, pause_ms }));
             }
         }
     }
@@ -458,8 +458,8 @@ impl StreamTable {
                         DeliveryId { stream, consumer, offset: *offset, token }
                     };
                     all.extend(match open.state {
-                        State::Paused { token, pause_ms } => {
-                            Some(StreamEffect::Paused { delivery: delivery(token), pause_ms })
+                        State::Retrying { token, pause_ms } => {
+                            Some(StreamEffect::Retrying { delivery: delivery(token), pause_ms })
                         }
                         State::Held { token, place }
                             if found.hold_ms > 0 && is_started(token, place) =>

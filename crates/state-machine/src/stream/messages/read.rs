@@ -228,7 +228,7 @@ impl StateMachine {
         let stream = self.streams.live(stream).ok();
         match stream.and_then(|stream| stream.consumers.get(consumer)) {
             Some(found) if found.is_held(*offset, *token) => DeliveryState::Held,
-            Some(found) if found.is_paused(*offset, *token) => DeliveryState::Paused,
+            Some(found) if found.is_retrying(*offset, *token) => DeliveryState::Retrying,
             _ => DeliveryState::Over,
         }
     }

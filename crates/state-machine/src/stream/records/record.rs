@@ -37,7 +37,7 @@ const VERSION_REPORTING_WORKER: u8 = 2;
 
 const READY: u8 = 0;
 const HELD: u8 = 1;
-const PAUSED: u8 = 2;
+const RETRYING: u8 = 2;
 const SPENT: u8 = 3;
 const DELAYED: u8 = 4;
 const DELAYED_SINCE: u8 = 5;
@@ -359,7 +359,7 @@ fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
     match open.state {
         State::Ready => w.u8(READY),
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
-        State::Paused { token, pause_ms } => w.u8(PAUSED).varint(token.0).varint(pause_ms),
+        State::Retrying { token, pause_ms } => w.u8(RETRYING).varint(token.0).varint(pause_ms),
         State::Spent => w.u8(SPENT),
         State::Sent { due, sequence } => w.u8(SENT).varint(due.0).varint(sequence),
         State::Delayed { due, since: None } => w.u8(DELAYED).varint(due.0),
@@ -396,7 +396,9 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
     let state = match if is_suspect { r.u8("state of a suspect")? } else { first } {
         READY => State::Ready,
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
-        PAUSED => State::Paused { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? },
+        RETRYING => {
+            State::Retrying { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? }
+        }
         SPENT => State::Spent,
         SENT => {
             State::Sent { due: Timestamp(r.varint("due time")?), sequence: r.varint("sequence")? }
