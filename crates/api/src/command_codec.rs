@@ -189,12 +189,12 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::Owned(it) => encode_op(&it.op, w.bytes(it.user.as_bytes()).u8(number(&it.op))),
         Op::Load(op) => op.encode(w),
         Op::LoadLease(op) => op.encode(w),
-        Op::Lock(op) => op.encode(w),
-        Op::Stream(op) => op.encode(w),
+        Op::Lock(op) => op.encode_fields(w),
+        Op::Stream(op) => op.encode_fields(w),
         Op::Split(split) => split.encode(w),
-        Op::Merge(op) => op.encode(w),
+        Op::Merge(op) => op.encode_fields(w),
         Op::History(op) => op.encode(w),
-        Op::Marks(op) => op.encode(w),
+        Op::Marks(op) => op.encode_fields(w),
         Op::Guarded(GuardedOp { guards, op }) => {
             encode_op(op, w.list(guards, Guard::encode).u8(number(op)));
         }
@@ -241,15 +241,15 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         }
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
-        ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
+        ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode_fields(number, r)?),
         PREPARE..=FORGET | DATED_COMMIT => Op::Intent(IntentOp::decode(number, r)?),
         LIMIT..=MOVE_CHANGES | CORRECT_TIME..=USE_FORMAT_6_RULES => {
             Op::History(HistoryOp::decode(number, r)?)
         }
-        RAISE..=SWEEP => Op::Marks(MarkOp::decode(number, r)?),
-        CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
+        RAISE..=SWEEP => Op::Marks(MarkOp::decode_fields(number, r)?),
+        CLOSE..=ABSORB => Op::Merge(MergeOp::decode_fields(number, r)?),
         CREATE..=DELETE_CONSUMER | UPDATE..=PULL | LATER_FIRST..=LATER_LAST => {
-            Op::Stream(StreamOp::decode(number, r)?)
+            Op::Stream(StreamOp::decode_fields(number, r)?)
         }
         other => return Err(unknown("command", other)),
     })
@@ -433,7 +433,7 @@ fn decode_step(r: &mut Reader, depth: u32) -> Result<TxnStep, DecodeError> {
         OP_DELETE => decode_delete(r).map(TxnStep::Delete),
         OP_TXN => decode_txn(r, depth).map(TxnStep::Txn),
         STEP_RANGE => RangeQuery::decode(r).map(TxnStep::Range),
-        other => StreamStep::decode(other, r).map(TxnStep::Stream),
+        other => StreamStep::decode_fields(other, r).map(TxnStep::Stream),
     }
 }
 

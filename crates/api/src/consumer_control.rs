@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec;
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
@@ -118,29 +118,6 @@ impl ConsumerLimits {
             rate: self.rate.map(|it| DeliveryRate { deliveries: share(it.deliveries), ..it }),
         }
     }
-
-    pub(crate) fn encode(self, w: &mut Writer) {
-        w.optional(self.in_progress, Writer::varint).optional(self.rate, |w, it| it.encode(w));
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            in_progress: r.optional("limit in progress", Reader::varint)?,
-            rate: r.optional("rate", |r, _| DeliveryRate::decode(r))?,
-        })
-    }
-}
-
-impl DeliveryRate {
-    #[doc(hidden)]
-    pub fn encode(self, w: &mut Writer) -> &mut Writer {
-        w.varint(self.deliveries).varint(self.period_ms)
-    }
-
-    #[doc(hidden)]
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { deliveries: r.varint("deliveries")?, period_ms: r.varint("period")? })
-    }
 }
 
 impl WaitReason {
@@ -173,20 +150,11 @@ impl ConsumerControl {
         let reasons = [self.wait_reason, other.wait_reason];
         self.wait_reason = WaitReason::ALL.into_iter().find(|it| reasons.contains(&Some(*it)));
     }
-
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        w.bytes(&self.name).u8(self.exists.into()).u8(self.is_paused.into());
-        w.optional(self.paused_until_ms, Writer::varint);
-        ConsumerLimits { in_progress: self.in_progress_max, rate: self.rate }.encode(w);
-        w.optional(self.wait_reason, |w, it| w.u8(it as u8));
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let (name, exists) = (r.bytes("consumer name")?, r.bool("exists")?);
-        let is_paused = r.bool("is paused")?;
-        let paused_until_ms = r.optional("end of a pause", Reader::varint)?;
-        let ConsumerLimits { in_progress: in_progress_max, rate } = ConsumerLimits::decode(r)?;
-        let wait_reason = r.optional("wait reason", |r, what| r.one_of(what, &WaitReason::ALL))?;
-        Ok(Self { name, exists, is_paused, paused_until_ms, in_progress_max, rate, wait_reason })
-    }
 }
+
+codec! { struct ConsumerLimits { in_progress, rate } }
+codec! { struct DeliveryRate { deliveries, period_ms } }
+codec! { enum WaitReason { 0 => Paused, 1 => InProgressLimit, 2 => RateLimit } }
+codec! { struct ConsumerControl {
+    name, exists, is_paused, paused_until_ms, in_progress_max, rate, wait_reason,
+} }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_base::codec;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
@@ -104,10 +105,7 @@ impl ControlOp {
             Self::Wake => _ = w.u8(5),
             Self::SetSchedule(schedule) => schedule.encode(w.u8(6)),
             Self::DeleteSchedule => _ = w.u8(7),
-            Self::Advance(it) => {
-                w.u8(8).varint(it.version).optional(it.occurrence.as_ref(), |w, it| it.encode(w));
-                it.unused.encode(w.varint(it.missed));
-            }
+            Self::Advance(advance) => advance.encode(w.u8(8)),
         }
     }
 
@@ -120,27 +118,8 @@ impl ControlOp {
             5 => Self::Wake,
             6 => Self::SetSchedule(Box::new(Schedule::decode(r)?)),
             7 => Self::DeleteSchedule,
-            8 => Self::Advance(Box::new(Advance {
-                version: r.varint("version of a schedule")?,
-                occurrence: r.optional("occurrence", |r, _| Occurrence::decode(r))?,
-                missed: r.varint("missed occurrences")?,
-                unused: UnusedTimes::decode(r)?,
-            })),
+            8 => Self::Advance(r.field("advance")?),
             other => return Err(unknown("control command", other)),
-        })
-    }
-}
-
-impl SavedControl {
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        w.u8(self.kind as u8).bytes(&self.name).bytes(&self.record);
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            kind: r.one_of("kind of control", &[ControlKind::Consumer, ControlKind::Schedule])?,
-            name: r.bytes("name of a control")?,
-            record: r.bytes("record of a control")?,
         })
     }
 }
@@ -176,21 +155,13 @@ impl StreamControls {
         let schedules = self.schedules.iter().map(|it| it.schedule.cost());
         consumers.chain(schedules).sum()
     }
-
-    #[doc(hidden)]
-    pub fn encode(&self, w: &mut Writer) {
-        w.list(&self.consumers, ConsumerControl::encode)
-            .list(&self.schedules, ScheduleStatus::encode);
-    }
-
-    #[doc(hidden)]
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            consumers: r.list("consumers", ConsumerControl::decode)?,
-            schedules: r.list("schedules", ScheduleStatus::decode)?,
-        })
-    }
 }
+
+codec!(handwritten ControlOp, UnusedTimes);
+codec! { struct Advance { version, occurrence, missed, unused } }
+codec! { enum ControlKind { 0 => Consumer, 1 => Schedule } }
+codec! { struct SavedControl { kind, name, record } }
+codec! { struct StreamControls { consumers, schedules } }
 
 #[cfg(test)]
 mod tests {

@@ -81,13 +81,6 @@ pub enum LeaseReply {
     },
 }
 
-pub(crate) fn lease_id(r: &mut Reader, what: &'static str) -> Result<LeaseId, DecodeError> {
-    match r.varint(what)? {
-        0 => Err(unknown(what, 0_u8)),
-        id => Ok(LeaseId(id)),
-    }
-}
-
 impl LeaseOp {
     pub(crate) fn number(&self) -> u8 {
         match self {
@@ -127,9 +120,9 @@ impl LeaseOp {
                 lock_delay_ms: r.varint("lock delay")?,
                 start: r.bytes("shard start")?,
             },
-            REVOKE => Self::Revoke { id: lease_id(r, "lease id")? },
+            REVOKE => Self::Revoke { id: r.field("lease id")? },
             EXPIRE => Self::Expire {
-                id: lease_id(r, "lease id")?,
+                id: r.field("lease id")?,
                 birth: r.varint("lease birth")?,
                 term: Term(r.varint("lease term")?),
             },
@@ -155,10 +148,10 @@ impl LeaseReply {
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
             REPLY_GRANTED => {
-                Self::Granted { id: lease_id(r, "lease id")?, ttl_ms: r.varint("lease ttl")? }
+                Self::Granted { id: r.field("lease id")?, ttl_ms: r.varint("lease ttl")? }
             }
             REPLY_COPY_GRANTED => Self::CopyGranted {
-                id: lease_id(r, "lease id")?,
+                id: r.field("lease id")?,
                 ttl_ms: r.varint("lease ttl")?,
                 end: Some(r.bytes("shard end")?).filter(|end| !end.is_empty()),
             },

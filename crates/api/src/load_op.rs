@@ -1,12 +1,12 @@
 //! The `load` command and its bytes: see `docs/formats/commands.md`. Backup files hold the same
 //! encoding.
 
+use atoll_base::codec;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{LeaseId, Revision, Timestamp};
+use atoll_base::{LeaseId, Revision};
 use bytes::Bytes;
 
 use crate::record::KeyValue;
-use crate::stream_codec::{decode_headers, encode_headers};
 use crate::stream_op::{ConsumerInfo, Message, StreamOptions};
 
 const PAIRS: u8 = 1;
@@ -99,16 +99,6 @@ impl From<ConsumerInfo> for ConsumerPosition {
     }
 }
 
-impl LoadOp {
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        self.data.encode(w.varint(self.revision.0));
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { revision: Revision(r.varint("load revision")?), data: LoadData::decode(r)? })
-    }
-}
-
 impl LoadLeaseOp {
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.varint(self.revision.0).varint(self.id.0).varint(self.ttl_ms);
@@ -157,15 +147,10 @@ impl LoadData {
                 options.encode(w.u8(STREAM).bytes(stream).varint(*first));
             }
             Self::Messages { stream, messages } => {
-                w.u8(MESSAGES).bytes(stream).list(messages, encode_message);
+                w.u8(MESSAGES).bytes(stream).field(messages);
             }
             Self::Consumers { stream, consumers } => {
-                w.u8(CONSUMERS).bytes(stream).varint(consumers.len() as u64);
-                for consumer in consumers {
-                    w.bytes(&consumer.name).u8(consumer.by_key.into()).varint(consumer.tries);
-                    w.varint(consumer.hold_ms).varint(consumer.cursor);
-                    w.list(&consumer.unacknowledged, |offset, w| _ = w.varint(*offset));
-                }
+                w.u8(CONSUMERS).bytes(stream).field(consumers);
             }
         }
     }
@@ -178,14 +163,12 @@ impl LoadData {
                 first: r.varint("first offset")?,
                 options: StreamOptions::decode(r)?,
             },
-            MESSAGES => Self::Messages {
-                stream: r.bytes("stream")?,
-                messages: r.list("messages", decode_message)?,
-            },
-            CONSUMERS => Self::Consumers {
-                stream: r.bytes("stream")?,
-                consumers: r.list("consumers", decode_consumer)?,
-            },
+            MESSAGES => {
+                Self::Messages { stream: r.bytes("stream")?, messages: r.field("messages")? }
+            }
+            CONSUMERS => {
+                Self::Consumers { stream: r.bytes("stream")?, consumers: r.field("consumers")? }
+            }
             kind => return Err(unknown("load kind", kind)),
         })
     }
@@ -202,34 +185,9 @@ fn decode_pair(r: &mut Reader) -> Result<KeyValue, DecodeError> {
     })
 }
 
-pub(crate) fn encode_message(message: &Message, w: &mut Writer) {
-    w.varint(message.offset).varint(message.appended_at.0).varint(message.delay_ms);
-    w.bytes(&message.subject).bytes(&message.key).bytes(&message.body);
-    encode_headers(&message.headers, w);
-}
-
-pub(crate) fn decode_message(r: &mut Reader) -> Result<Message, DecodeError> {
-    Ok(Message {
-        offset: r.varint("offset")?,
-        appended_at: Timestamp(r.varint("message stamp")?),
-        delay_ms: r.varint("message delay")?,
-        subject: r.bytes("subject")?,
-        key: r.bytes("message key")?,
-        body: r.bytes("body")?,
-        headers: decode_headers(r)?,
-    })
-}
-
-fn decode_consumer(r: &mut Reader) -> Result<ConsumerPosition, DecodeError> {
-    Ok(ConsumerPosition {
-        name: r.bytes("consumer")?,
-        by_key: r.u8("by key")? == 1,
-        tries: r.varint("tries")?,
-        hold_ms: r.varint("hold")?,
-        cursor: r.varint("cursor")?,
-        unacknowledged: r.list("offsets", |r| r.varint("offset"))?,
-    })
-}
+codec! { struct LoadOp { revision, data } }
+codec! { struct ConsumerPosition { name, by_key, tries, hold_ms, cursor, unacknowledged } }
+codec!(handwritten LoadData);
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,6 @@
 //! The encoding of [`PullOp`] and [`PullReply`]: see `docs/formats/pull.md`.
 
+use atoll_base::codec;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
@@ -7,7 +8,7 @@ use crate::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
     Verdict,
 };
-use crate::stream_op::{Appended, MESSAGES_PER_PUBLISH_MAX, NewMessage, StreamOptions};
+use crate::stream_op::{Appended, MESSAGES_PER_PUBLISH_MAX};
 
 /// The tag of [`Reply::Pull`](crate::Reply::Pull).
 pub(crate) const REPLY_PULL: u8 = 46;
@@ -15,6 +16,34 @@ pub(crate) const REPLY_PULL: u8 = 46;
 const ALLOWS_ROLLUP: u8 = 1;
 const ALLOWS_TTL: u8 = 2;
 const IS_SEALED: u8 = 4;
+
+codec!(handwritten Extras);
+codec! { enum Acks { 0 => None, 1 => All, 2 => Explicit } }
+codec! { enum Rollup { 0 => None, 1 => Subject, 2 => All } }
+codec! { struct PullOptions {
+    filters: owned_list, acks, wait_ms, deliveries_max, pending_max, idle_ms, target: owned,
+    metadata: owned,
+} }
+codec! { struct Conditional { message, last, last_of_subject, last_id, rollup } }
+codec! { enum Start {
+    0 => Offset(offset),
+    1 => Time(ms),
+    2 => Last,
+    3 => New,
+    4 => LastPerSubject,
+} }
+codec! { enum Verdict { 0 => Ack, 1 => Nak { delay_ms }, 2 => Progress, 3 => Term } }
+codec! { enum PullOp {
+    1 => Configure { creates, options, extras },
+    2 => Publish(messages),
+    3 => Remove { from, before, filter },
+    4 => PutConsumer { name: owned, replaces, options, start },
+    5 => Take { consumer, version, cursor, offsets },
+    6 => Settle { consumer, verdicts },
+    7 => Report { consumer, reported },
+    8 => AllowTtl,
+    9 => SettleDated { consumer, verdicts },
+} }
 
 impl Extras {
     #[doc(hidden)]
@@ -56,181 +85,13 @@ impl Extras {
     }
 }
 
-impl PullOptions {
-    #[doc(hidden)]
-    pub fn encode(&self, w: &mut Writer) {
-        w.list(&self.filters, |filter, w| _ = w.bytes(filter)).u8(self.acks as u8);
-        w.list(&self.wait_ms, |ms, w| _ = w.varint(*ms));
-        w.varint(self.deliveries_max).varint(self.pending_max).varint(self.idle_ms);
-        w.bytes(&self.target).bytes(&self.metadata);
-    }
-
-    #[doc(hidden)]
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            filters: r.list("filters", |r| owned(r, "filter"))?,
-            acks: r.one_of("acks", &[Acks::None, Acks::All, Acks::Explicit])?,
-            wait_ms: r.list("waits", |r| r.varint("wait"))?,
-            deliveries_max: r.varint("max deliveries")?,
-            pending_max: r.varint("max pending")?,
-            idle_ms: r.varint("max idle time")?,
-            target: owned(r, "target")?,
-            metadata: owned(r, "metadata")?,
-        })
-    }
-}
-
 /// Copies bytes that stay in memory, or they would keep their whole log entry there.
 fn owned(r: &mut Reader, what: &'static str) -> Result<Bytes, DecodeError> {
     Ok(Bytes::copy_from_slice(&r.bytes(what)?))
 }
 
-impl Conditional {
-    fn encode(&self, w: &mut Writer) {
-        self.message.encode(w);
-        w.optional(self.last, Writer::varint).optional(self.last_of_subject, Writer::varint);
-        w.optional(self.last_id.as_deref(), Writer::bytes).u8(self.rollup as u8);
-    }
-
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            message: NewMessage::decode(r)?,
-            last: r.optional("last offset", Reader::varint)?,
-            last_of_subject: r.optional("last offset of the subject", Reader::varint)?,
-            last_id: r.optional("last id", Reader::bytes)?,
-            rollup: r.one_of("rollup", &[Rollup::None, Rollup::Subject, Rollup::All])?,
-        })
-    }
-}
-
-impl Start {
-    fn encode(self, w: &mut Writer) {
-        match self {
-            Self::Offset(offset) => w.u8(0).varint(offset),
-            Self::Time(ms) => w.u8(1).varint(ms),
-            Self::Last => w.u8(2),
-            Self::New => w.u8(3),
-            Self::LastPerSubject => w.u8(4),
-        };
-    }
-
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match r.u8("start")? {
-            0 => Self::Offset(r.varint("start offset")?),
-            1 => Self::Time(r.varint("start time")?),
-            2 => Self::Last,
-            3 => Self::New,
-            4 => Self::LastPerSubject,
-            other => return Err(unknown("start", other)),
-        })
-    }
-}
-
-impl Verdict {
-    fn encode(self, w: &mut Writer) {
-        match self {
-            Self::Ack => w.u8(0),
-            Self::Nak { delay_ms } => w.u8(1).varint(delay_ms),
-            Self::Progress => w.u8(2),
-            Self::Term => w.u8(3),
-        };
-    }
-
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match r.u8("verdict")? {
-            0 => Self::Ack,
-            1 => Self::Nak { delay_ms: r.varint("delay")? },
-            2 => Self::Progress,
-            3 => Self::Term,
-            other => return Err(unknown("verdict", other)),
-        })
-    }
-}
-
-impl PullOp {
-    /// Appends the command's kind and fields.
-    pub fn encode(&self, w: &mut Writer) {
-        match self {
-            Self::Configure { options, extras, creates } => {
-                options.encode(w.u8(1).u8((*creates).into()));
-                extras.encode(w);
-            }
-            Self::Publish(messages) => _ = w.u8(2).list(messages, Conditional::encode),
-            Self::Remove { from, before, filter } => {
-                w.u8(3).varint(*from).varint(*before).optional(filter.as_deref(), Writer::bytes);
-            }
-            Self::PutConsumer { name, options, start, replaces } => {
-                options.encode(w.u8(4).bytes(name).optional(*replaces, Writer::varint));
-                start.encode(w);
-            }
-            Self::Take { consumer, version, offsets, cursor } => {
-                w.u8(5).bytes(consumer).varint(*version).varint(*cursor);
-                w.list(offsets, |offset, w| _ = w.varint(*offset));
-            }
-            Self::Settle { consumer, verdicts } => {
-                w.u8(6).bytes(consumer);
-                w.list(verdicts, |(offset, verdict), w| verdict.encode(w.varint(*offset)));
-            }
-            Self::Report { consumer, reported } => {
-                w.u8(7).bytes(consumer).list(reported, |offset, w| _ = w.varint(*offset));
-            }
-            Self::AllowTtl => _ = w.u8(8),
-            Self::SettleDated { consumer, verdicts } => {
-                w.u8(9).bytes(consumer).list(verdicts, |(offset, verdict, time), w| {
-                    verdict.encode(w.varint(*offset));
-                    w.varint(*time);
-                });
-            }
-        }
-    }
-
-    /// Decodes one command from `r`.
-    ///
-    /// # Errors
-    /// If the encoding is malformed or unknown to this build.
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match r.u8("pull command")? {
-            1 => Self::Configure {
-                creates: r.bool("creates")?,
-                options: StreamOptions::decode(r)?,
-                extras: Extras::decode(r)?,
-            },
-            2 => Self::Publish(r.list("messages", Conditional::decode)?),
-            3 => Self::Remove {
-                from: r.varint("first offset")?,
-                before: r.varint("end offset")?,
-                filter: r.optional("filter", Reader::bytes)?,
-            },
-            4 => Self::PutConsumer {
-                name: owned(r, "consumer name")?,
-                replaces: r.optional("version", Reader::varint)?,
-                options: PullOptions::decode(r)?,
-                start: Start::decode(r)?,
-            },
-            5 => Self::Take {
-                consumer: r.bytes("consumer name")?,
-                version: r.varint("version")?,
-                cursor: r.varint("cursor")?,
-                offsets: r.list("offsets", |r| r.varint("offset"))?,
-            },
-            6 => Self::Settle {
-                consumer: r.bytes("consumer name")?,
-                verdicts: r.list("verdicts", |r| Ok((r.varint("offset")?, Verdict::decode(r)?)))?,
-            },
-            7 => Self::Report {
-                consumer: r.bytes("consumer name")?,
-                reported: r.list("offsets", |r| r.varint("offset"))?,
-            },
-            8 => Self::AllowTtl,
-            9 => Self::SettleDated {
-                consumer: r.bytes("consumer name")?,
-                verdicts: r.list("verdicts", |r| {
-                    Ok((r.varint("offset")?, Verdict::decode(r)?, r.varint("time")?))
-                })?,
-            },
-            other => return Err(unknown("pull command", other)),
-        })
-    }
+fn owned_list(r: &mut Reader, what: &'static str) -> Result<Vec<Bytes>, DecodeError> {
+    r.list(what, |r| owned(r, what))
 }
 
 fn encode_result(result: &Result<Appended, Rejected>, w: &mut Writer) {

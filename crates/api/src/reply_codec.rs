@@ -113,7 +113,7 @@ impl Reply {
             REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED => {
                 Self::Lease(LeaseReply::decode(tag, r)?)
             }
-            REPLY_ACQUIRED..=REPLY_DONE => Self::Lock(LockReply::decode(tag, r)?),
+            REPLY_ACQUIRED..=REPLY_DONE => Self::Lock(LockReply::decode_fields(tag, r)?),
             PREPARE..=FORGET => Self::Intent(IntentReply::decode(tag, r)?),
             COMMITTED_ONCE => Self::CommittedOnce {
                 revision: Revision(r.varint("reply revision")?),

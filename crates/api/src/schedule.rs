@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec;
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
@@ -195,35 +195,6 @@ impl Schedule {
         };
         Err(Failure::new(Code::InvalidArgument, text))
     }
-
-    #[doc(hidden)]
-    pub fn encode(&self, w: &mut Writer) {
-        match &self.timing {
-            Timing::Every(ms) => w.u8(0).varint(*ms),
-            Timing::Cron { expression, time_zone } => {
-                w.u8(1).bytes(expression.as_bytes()).bytes(time_zone.as_bytes())
-            }
-        };
-        self.message.encode(w.u8(self.missed as u8).u8(self.overlap as u8).varint(self.grace_ms));
-    }
-
-    #[doc(hidden)]
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            timing: match r.u8("timing")? {
-                0 => Timing::Every(r.varint("interval")?),
-                1 => Timing::Cron {
-                    expression: r.string("cron expression")?,
-                    time_zone: r.string("time zone")?,
-                },
-                other => return Err(unknown("timing", other)),
-            },
-            missed: r.one_of("missed", &[Missed::One, Missed::All, Missed::Skip])?,
-            overlap: r.one_of("overlap", &[Overlap::Allow, Overlap::Skip])?,
-            grace_ms: r.varint("grace period")?,
-            message: NewMessage::decode(r)?,
-        })
-    }
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -281,16 +252,6 @@ impl Occurrence {
     pub fn new(due_ms: u64, time: String) -> Self {
         Self { due_ms, time }
     }
-
-    #[doc(hidden)]
-    pub fn encode<'w>(&self, w: &'w mut Writer) -> &'w mut Writer {
-        w.varint(self.due_ms).bytes(self.time.as_bytes())
-    }
-
-    #[doc(hidden)]
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { due_ms: r.varint("due time")?, time: r.string("text of a due time")? })
-    }
 }
 
 impl ScheduleStatus {
@@ -308,24 +269,11 @@ impl ScheduleStatus {
             problem: None,
         }
     }
-
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        self.schedule.encode(w.bytes(&self.name));
-        w.list(&self.next, |it, w| _ = it.encode(w));
-        w.optional(self.last.as_ref(), |w, it| it.encode(w));
-        w.varint(self.published).varint(self.skipped);
-        w.optional(self.problem.as_deref().map(str::as_bytes), Writer::bytes);
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            name: r.bytes("schedule name")?,
-            schedule: Schedule::decode(r)?,
-            next: r.list("occurrences", Occurrence::decode)?,
-            last: r.optional("last occurrence", |r, _| Occurrence::decode(r))?,
-            published: r.varint("published")?,
-            skipped: r.varint("skipped")?,
-            problem: r.optional("problem", Reader::string)?,
-        })
-    }
 }
+
+codec! { enum Timing { 0 => Every(ms), 1 => Cron { expression, time_zone } } }
+codec! { enum Missed { 0 => One, 1 => All, 2 => Skip } }
+codec! { enum Overlap { 0 => Allow, 1 => Skip } }
+codec! { struct Schedule { timing, missed, overlap, grace_ms, message } }
+codec! { struct Occurrence { due_ms, time } }
+codec! { struct ScheduleStatus { name, schedule, next, last, published, skipped, problem } }

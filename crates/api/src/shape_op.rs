@@ -1,6 +1,7 @@
 //! The commands that split and merge shards.
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec;
+use atoll_base::codec::{DecodeError, Field, Reader, Writer};
 use atoll_base::{Epoch, LogIndex, ShardId};
 use bytes::Bytes;
 
@@ -34,41 +35,6 @@ pub struct AbsorbOp {
     pub range: KeyRange,
 }
 
-impl MergeOp {
-    pub(crate) fn number(&self) -> u8 {
-        match self {
-            Self::Close(_) => CLOSE,
-            Self::Open(_) => OPEN,
-            Self::Absorb(_) => ABSORB,
-        }
-    }
-
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        match self {
-            Self::Close(epoch) | Self::Open(epoch) => drop(w.varint(epoch.0)),
-            Self::Absorb(op) => {
-                w.varint(op.epoch.0).varint(op.right.0).varint(op.closed_at.0);
-                encode_range(&op.range, w);
-            }
-        }
-    }
-
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
-        let epoch = Epoch(r.varint("merge epoch")?);
-        Ok(match number {
-            CLOSE => Self::Close(epoch),
-            OPEN => Self::Open(epoch),
-            ABSORB => Self::Absorb(AbsorbOp {
-                epoch,
-                right: ShardId(r.varint("merged shard")?),
-                closed_at: Epoch(r.varint("closing epoch")?),
-                range: decode_range(r)?,
-            }),
-            other => return Err(unknown("command", other)),
-        })
-    }
-}
-
 /// Moves the keys from `key` on to a new shard. Proposed by the leader as the catalog requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SplitOp {
@@ -85,21 +51,6 @@ pub struct SplitOp {
 /// The entry after which a child's log begins.
 pub const CHILD_START: LogIndex = LogIndex(1);
 
-impl SplitOp {
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        w.bytes(&self.key).varint(self.child.0).varint(self.epoch.0).bytes(&self.record);
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            key: r.bytes("split key")?,
-            child: ShardId(r.varint("split child")?),
-            epoch: Epoch(r.varint("split epoch")?),
-            record: r.bytes("split record")?,
-        })
-    }
-}
-
 /// No shard ends at the empty key, so that stands for no end.
 pub fn encode_range(range: &KeyRange, w: &mut Writer) {
     w.bytes(&range.start).bytes(range.end.as_deref().unwrap_or_default());
@@ -109,4 +60,18 @@ pub fn encode_range(range: &KeyRange, w: &mut Writer) {
 pub fn decode_range(r: &mut Reader) -> Result<KeyRange, DecodeError> {
     let (start, end) = (r.bytes("range start")?, r.bytes("range end")?);
     Ok(KeyRange { start, end: Some(end).filter(|end| !end.is_empty()) })
+}
+
+codec! { struct SplitOp { key, child, epoch, record } }
+codec! { struct AbsorbOp { epoch, right, closed_at, range } }
+codec! { enum MergeOp { CLOSE => Close(epoch), OPEN => Open(epoch), ABSORB => Absorb(absorb) } }
+
+impl Field for KeyRange {
+    fn write_field(&self, w: &mut Writer) {
+        encode_range(self, w);
+    }
+
+    fn read_field(r: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+        decode_range(r)
+    }
 }

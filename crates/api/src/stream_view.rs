@@ -5,15 +5,13 @@
 
 use std::time::Duration;
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec;
 use atoll_base::{LogIndex, NodeId};
 use bytes::Bytes;
 
 use crate::control_op::SavedControl;
-use crate::load_op::{decode_message, encode_message};
 use crate::pull_query::{Described, PullInfo};
 use crate::query::KeyRange;
-use crate::shape_op::{decode_range, encode_range};
 use crate::stream_op::{ConsumerInfo, Message};
 
 /// How long a view stays open after its last use.
@@ -139,67 +137,6 @@ pub fn consumer_cost((info, pull): &(ConsumerInfo, Option<PullInfo>)) -> u64 {
     own + pull.as_ref().map_or(0, PullInfo::cost)
 }
 
-impl ViewRequest {
-    /// Appends its bytes.
-    pub fn encode(&self, w: &mut Writer) {
-        w.varint(self.id);
-        match &self.op {
-            ViewOp::Open(range) => encode_range(range, w.u8(1)),
-            ViewOp::Read(applied, query) => query.encode(w.u8(2).varint(applied.0)),
-            ViewOp::Renew => _ = w.u8(3),
-            ViewOp::Close => _ = w.u8(4),
-        }
-    }
-
-    /// Decodes one request from `r`.
-    ///
-    /// # Errors
-    /// If the encoding is malformed or unknown to this build.
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let id = r.varint("id of a view")?;
-        let op = match r.u8("view request")? {
-            1 => ViewOp::Open(decode_range(r)?),
-            2 => ViewOp::Read(LogIndex(r.varint("applied index")?), ViewQuery::decode(r)?),
-            3 => ViewOp::Renew,
-            4 => ViewOp::Close,
-            other => return Err(unknown("view request", other)),
-        };
-        Ok(Self { id, op })
-    }
-}
-
-impl ViewQuery {
-    fn encode(&self, w: &mut Writer) {
-        match self {
-            Self::Streams { after } => w.u8(1).bytes(after),
-            Self::Consumers { stream, after } => w.u8(2).bytes(stream).bytes(after),
-            Self::Messages { stream, from } => w.u8(3).bytes(stream).varint(*from),
-            Self::ConsumersWithoutDeferred { stream, after } => w.u8(4).bytes(stream).bytes(after),
-            Self::Controls { stream } => w.u8(6).bytes(stream),
-            Self::Deferred { stream, consumer, from } => {
-                w.u8(5).bytes(stream).bytes(consumer).varint(*from)
-            }
-        };
-    }
-
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let (kind, stream) = (r.u8("view query")?, r.bytes("stream name")?);
-        Ok(match kind {
-            1 => Self::Streams { after: stream },
-            2 => Self::Consumers { stream, after: r.bytes("consumer name")? },
-            3 => Self::Messages { stream, from: r.varint("first offset")? },
-            4 => Self::ConsumersWithoutDeferred { stream, after: r.bytes("consumer name")? },
-            5 => Self::Deferred {
-                stream,
-                consumer: r.bytes("consumer name")?,
-                from: r.varint("first offset")?,
-            },
-            6 => Self::Controls { stream },
-            other => return Err(unknown("view query", other)),
-        })
-    }
-}
-
 impl ViewResponse {
     /// Bytes that it counts against limits of responses.
     #[must_use]
@@ -215,78 +152,32 @@ impl ViewResponse {
             Self::Opened(_) | Self::Done => 0,
         }
     }
-
-    /// Appends its bytes.
-    pub fn encode(&self, w: &mut Writer) {
-        match self {
-            Self::Opened(OpenedView { node, applied, changed_at, has_streams }) => {
-                w.u8(1).varint(node.0).varint(applied.0).varint(changed_at.0);
-                w.u8((*has_streams).into())
-            }
-            Self::Streams(all) => w.u8(2).list(all, |(name, it), w| it.encode(w.bytes(name))),
-            Self::Consumers(all) => w.u8(3).list(all, encode_consumer),
-            Self::Messages(all) => w.u8(4).list(all, encode_message),
-            Self::Done => w.u8(5),
-            Self::Controls(all) => w.u8(7).list(all, SavedControl::encode),
-            Self::Offsets(all) => w.u8(6).list(all, |offset, w| _ = w.varint(*offset)),
-        };
-    }
-
-    /// Decodes one response from `r`.
-    ///
-    /// # Errors
-    /// If the encoding is malformed or unknown to this build.
-    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match r.u8("view response")? {
-            1 => Self::Opened(OpenedView {
-                node: NodeId(r.varint("node")?),
-                applied: LogIndex(r.varint("applied index")?),
-                changed_at: LogIndex(r.varint("index of the last change")?),
-                has_streams: r.bool("has streams")?,
-            }),
-            2 => Self::Streams(
-                r.list("streams", |r| Ok((r.bytes("stream name")?, Described::decode(r)?)))?,
-            ),
-            3 => Self::Consumers(r.list("consumers", decode_consumer)?),
-            4 => Self::Messages(r.list("messages", decode_message)?),
-            5 => Self::Done,
-            6 => Self::Offsets(r.list("offsets", |r| r.varint("offset"))?),
-            7 => Self::Controls(r.list("controls", SavedControl::decode)?),
-            other => return Err(unknown("view response", other)),
-        })
-    }
 }
 
-fn encode_consumer((it, pull): &(ConsumerInfo, Option<PullInfo>), w: &mut Writer) {
-    w.bytes(&it.name).varint(it.cursor).list(&it.unacknowledged, |offset, w| _ = w.varint(*offset));
-    w.varint(it.waiting).varint(it.held).varint(it.paused).varint(it.delayed).varint(it.spent);
-    w.varint(it.lost).varint(it.failures).varint(it.workers);
-    w.u8(it.by_key.into()).varint(it.tries).varint(it.hold_ms);
-    w.optional(pull.as_ref(), |w, pull| {
-        pull.encode(w);
-        w
-    });
-}
-
-fn decode_consumer(r: &mut Reader) -> Result<(ConsumerInfo, Option<PullInfo>), DecodeError> {
-    let info = ConsumerInfo {
-        name: r.bytes("consumer name")?,
-        cursor: r.varint("cursor")?,
-        unacknowledged: r.list("offsets", |r| r.varint("offset"))?,
-        waiting: r.varint("waiting")?,
-        held: r.varint("held")?,
-        paused: r.varint("paused")?,
-        delayed: r.varint("delayed")?,
-        spent: r.varint("spent")?,
-        lost: r.varint("lost")?,
-        failures: r.varint("failures")?,
-        workers: r.varint("workers")?,
-        by_key: r.bool("by key")?,
-        tries: r.varint("tries")?,
-        hold_ms: r.varint("hold")?,
-    };
-    Ok((info, r.optional("pull info", |r, _| PullInfo::decode(r))?))
-}
+codec! { struct ViewRequest { id, op } }
+codec! { enum ViewOp { 1 => Open(range), 2 => Read(applied, query), 3 => Renew, 4 => Close } }
+codec! { enum ViewQuery {
+    1 => Streams { after },
+    2 => Consumers { stream, after },
+    3 => Messages { stream, from },
+    4 => ConsumersWithoutDeferred { stream, after },
+    5 => Deferred { stream, consumer, from },
+    6 => Controls { stream },
+} }
+codec! { struct OpenedView { node, applied, changed_at, has_streams } }
+codec! { struct ConsumerInfo {
+    name, cursor, unacknowledged, waiting, held, paused, delayed, spent, lost, failures, workers,
+    by_key, tries, hold_ms,
+} }
+codec! { enum ViewResponse {
+    1 => Opened(view),
+    2 => Streams(all),
+    3 => Consumers(all),
+    4 => Messages(all),
+    5 => Done,
+    6 => Offsets(all),
+    7 => Controls(all),
+} }
 
 #[cfg(test)]
 mod tests {
@@ -294,7 +185,7 @@ mod tests {
 
     #[test]
     fn fuzz_views() {
-        atoll_fuzz::check(|bytes| ViewRequest::decode(&mut Reader::new(bytes)));
-        atoll_fuzz::check(|bytes| ViewResponse::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| ViewRequest::decode(&mut atoll_base::codec::Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| ViewResponse::decode(&mut atoll_base::codec::Reader::new(bytes)));
     }
 }

@@ -5,7 +5,10 @@
 //! Varints are LEB128: seven bits a byte, low first, at most ten bytes, shortest form only, so that
 //! a value has one encoding.
 
+mod fields;
+
 use bytes::{Buf, Bytes};
+pub use fields::Field;
 
 /// Why bytes could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -148,7 +148,7 @@ impl DeliveryLimits {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         w.u8(VERSION).optional(self.pause.map(|end| end.0), Writer::varint);
-        w.optional(self.in_progress_max, Writer::varint).optional(self.rate, |w, it| it.encode(w));
+        w.optional(self.in_progress_max, Writer::varint).field(&self.rate);
         w.varint(self.unreported).varint(self.term.0);
         w.list(&self.received, |(at, count), w| _ = w.varint(*at).varint(*count));
         w.finish()

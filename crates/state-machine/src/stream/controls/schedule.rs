@@ -60,7 +60,7 @@ impl ScheduleState {
         let mut w = Writer::default();
         self.schedule.encode(write_head(&mut w, VERSION, self.owner.as_ref()));
         self.unused.encode(w.varint(self.version));
-        w.optional(self.last.as_ref(), |w, (last, offset)| last.encode(w).varint(*offset));
+        w.optional(self.last.as_ref(), |w, (last, offset)| w.field(last).varint(*offset));
         w.varint(self.published).varint(self.skipped).varint(self.advanced_at);
         w.finish()
     }
