@@ -43,6 +43,7 @@ codec! { enum PullOp {
     7 => Report { consumer, reported },
     8 => AllowTtl,
     9 => SettleDated { consumer, verdicts },
+    10 => TakeDated { consumer, version, cursor, messages },
 } }
 
 impl Extras {

@@ -290,14 +290,25 @@ pub enum PullOp {
     /// Sets [`Extras::allows_ttl`]. Since format 5.
     AllowTtl,
     /// As [`Self::Settle`]. A stream that is restored or created again gives old offsets to new
-    /// messages. If it removes settled messages, it ignores an ack or term of an earlier message at
-    /// such an offset. Since format 6.
+    /// messages. It ignores a verdict on an earlier message at such an offset. Since format 6.
     SettleDated {
         /// The consumer.
         consumer: Bytes,
         /// The verdicts with their offsets, and when their messages were appended: milliseconds
         /// since 1970, or 0 if that is unknown.
         verdicts: Vec<(u64, Verdict, u64)>,
+    },
+    /// As [`Self::Take`]. The consumer keeps the times, so that [`Self::SettleDated`] reads no
+    /// message. Since format 6.
+    TakeDated {
+        /// The consumer.
+        consumer: Bytes,
+        /// The version that the scan saw.
+        version: u64,
+        /// The offsets, and when their messages were appended: milliseconds since 1970.
+        messages: Vec<(u64, u64)>,
+        /// Where the next scan begins.
+        cursor: u64,
     },
 }
 

@@ -448,7 +448,7 @@ impl<'a> Description<'a> {
             | PullOp::Remove { .. }
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
-            PullOp::SettleDated { .. } => Self {
+            PullOp::SettleDated { .. } | PullOp::TakeDated { .. } => Self {
                 extension: Some(Feature::DatedVerdicts),
                 ..base(Right::ReadWrite, Space::Frees)
             },

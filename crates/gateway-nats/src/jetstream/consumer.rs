@@ -131,6 +131,26 @@ impl Consumer {
         cursor: u64,
     ) -> Result<Vec<Option<Sent>>, Failure> {
         let op = PullOp::Take { consumer: self.name.clone(), version, offsets, cursor };
+        self.claim(op).await
+    }
+
+    /// Applies [`PullOp::TakeDated`], or leaves the times out if the cluster lacks that command.
+    pub(super) async fn take_dated(
+        &self,
+        version: u64,
+        messages: Vec<(u64, u64)>,
+        cursor: u64,
+        format: ClusterFormat,
+    ) -> Result<Vec<Option<Sent>>, Failure> {
+        if !format.has(Feature::DatedVerdicts) {
+            let offsets = messages.iter().map(|(offset, _)| *offset).collect();
+            return self.take(version, offsets, cursor).await;
+        }
+        self.claim(PullOp::TakeDated { consumer: self.name.clone(), version, messages, cursor })
+            .await
+    }
+
+    async fn claim(&self, op: PullOp) -> Result<Vec<Option<Sent>>, Failure> {
         match self.stream.pull_command(op).await? {
             PullReply::Taken(all) => Ok(all),
             _ => Err(unexpected_reply()),
@@ -157,7 +177,7 @@ impl Consumer {
         self.stream.pull_command(op).await.map(drop)
     }
 
-    /// Leaves out the acknowledgements whose offset is unused or has a newer message, as after a
+    /// Leaves out the acknowledgements whose offset is unused or has another message, as after a
     /// restore.
     pub(super) async fn without_stale<'a, 'b>(
         &self,
@@ -169,7 +189,7 @@ impl Consumer {
             let page = scan(&self.stream, Select::Filters(Vec::new()), from, limit).await?;
             let is_replaced = |ack: &Ack<'_>| {
                 let place = page.fresh.binary_search_by_key(&ack.offset, |it| it.offset);
-                place.is_ok_and(|place| (1..page.fresh[place].appended_at.0).contains(&ack.time))
+                place.is_ok_and(|place| ![0, page.fresh[place].appended_at.0].contains(&ack.time))
             };
             acks.retain(|ack| ack.offset < page.seen.next && !is_replaced(ack));
             unread.retain(|offset| (page.resume..page.seen.next).contains(offset));

@@ -437,14 +437,16 @@ impl Dispatcher {
         count: usize,
     ) -> Result<Vec<Option<(Sent, u64)>>, Failure> {
         let Scanned { seen, due, fresh, resume, .. } = &page.scanned;
-        let offsets: Vec<_> = due.iter().chain(fresh).take(count).map(|it| it.offset).collect();
-        let cursor = match offsets.get(due.len()..) {
+        let messages: Vec<_> =
+            due.iter().chain(fresh).take(count).map(|it| (it.offset, it.appended_at.0)).collect();
+        let cursor = match messages.get(due.len()..) {
             Some(taken) if taken.len() == fresh.len() => *resume,
-            Some([.., last]) => last + 1,
+            Some([.., (last, _)]) => last + 1,
             _ => 0,
         };
         (self.from, self.has_claimed) = (0, true);
-        let taken = self.consumer.take(seen.version, offsets, cursor).await?;
+        let format = self.node.ctx.format();
+        let taken = self.consumer.take_dated(seen.version, messages, cursor, format).await?;
         self.active_at = Some(Instant::now());
         self.turn_began_at = self.turn_began_at.or(self.active_at);
         // New messages that were removed since the read are not pending, but their successors are.

@@ -236,3 +236,22 @@ async fn consumers_read_more_than_the_memory_for_their_pages() {
         assert!(nats.next("pull").await.headers.contains("Nats-Msg-Size: 1000000"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ack_from_before_a_restore_settles_no_newer_message() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({ "retention": "limits" })).await;
+    nats.add_consumer("S.c", json!({})).await;
+    let path = nodes.cluster.folder().join("backup").display().to_string();
+    done(&nodes.cluster, &["backup", "create", &path]).await;
+    assert_eq!(nats.store("S.a", "", "lost").await["seq"], 1);
+    let lost = nats.pull("S.c", json!({})).await.remove(0);
+    done(&nodes.cluster, &["backup", "restore", &path, "--replace"]).await;
+    assert_eq!(nats.store("S.a", "", "new").await["seq"], 1);
+    let new = nats.pull("S.c", json!({})).await.remove(0);
+    for (delivery, left) in [(lost, 1), (new, 0)] {
+        nats.ack(&delivery, "+ACK").await;
+        assert_eq!(nats.must("CONSUMER.INFO.S.c", Value::Null).await["num_ack_pending"], left);
+    }
+}

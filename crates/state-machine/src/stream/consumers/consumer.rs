@@ -67,6 +67,8 @@ pub(crate) struct Open {
     pub(crate) failures: u64,
     /// As [`atoll_api::Delivery::is_suspect`].
     pub(crate) is_suspect: bool,
+    /// When the message was appended, if a pull consumer was told; otherwise 0. Since format 6.
+    pub(crate) stamp: u64,
     /// The [`order_key`]; empty unless the consumer orders by key.
     pub(crate) key: Bytes,
 }
@@ -77,7 +79,7 @@ impl Open {
     }
 
     pub(crate) fn without_key(state: State) -> Self {
-        Self { state, failures: 0, is_suspect: false, key: Bytes::new() }
+        Self { state, failures: 0, is_suspect: false, stamp: 0, key: Bytes::new() }
     }
 }
 
@@ -302,10 +304,19 @@ impl Consumer {
     }
 
     /// Opens a message of a pull consumer, or gives it a new state.
-    pub(crate) fn replace(&mut self, offset: u64, open: Open) {
+    pub(crate) fn replace(&mut self, offset: u64, mut open: Open) {
+        open.stamp = self.open.get(&offset).map_or(0, |it| it.stamp);
         self.settle(offset);
         self.changed_open.insert(offset);
         self.insert(offset, open);
+    }
+
+    /// Records when an open message was appended.
+    pub(crate) fn set_stamp(&mut self, offset: u64, stamp: u64) {
+        if let Some(open) = self.open.get_mut(&offset) {
+            open.stamp = stamp;
+            self.changed_open.insert(offset);
+        }
     }
 
     /// The due time, first sequence and deliveries of an open message of a pull consumer.

@@ -56,6 +56,7 @@ impl StreamTable {
         }
         if let PullOp::PutConsumer { name: consumer, .. }
         | PullOp::Take { consumer, .. }
+        | PullOp::TakeDated { consumer, .. }
         | PullOp::Settle { consumer, .. }
         | PullOp::SettleDated { consumer, .. }
         | PullOp::Report { consumer, .. } = &op
@@ -91,6 +92,14 @@ impl StreamTable {
                 let taken = stream.take((name, &consumer), version, (&offsets, cursor), step)?;
                 self.handled += offsets.len() as u64;
                 PullReply::Taken(taken)
+            }
+            PullOp::TakeDated { consumer, version, messages, cursor } => {
+                let offsets = messages.iter().map(|(offset, _)| *offset).collect();
+                let take = PullOp::Take { consumer: consumer.clone(), version, offsets, cursor };
+                let taken = self.pull(name, take, step)?;
+                let found = self.live_mut(name)?.consumer_mut((name, &consumer))?;
+                messages.into_iter().for_each(|(offset, stamp)| found.set_stamp(offset, stamp));
+                return Ok(taken);
             }
             PullOp::Settle { consumer, verdicts } => {
                 self.live_mut(name)?.settle((name, &consumer), &verdicts, step)?;
@@ -346,21 +355,25 @@ impl StreamState {
     ) -> Result<Vec<(u64, Verdict)>, Stop> {
         check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
         let (found, _) = self.pull_consumer(names)?;
-        let (mut current, mut stamps) = (Vec::with_capacity(verdicts.len()), BTreeMap::new());
+        let mut current = Vec::with_capacity(verdicts.len());
+        let mut stamps = BTreeMap::new();
         for &(offset, verdict, time) in verdicts {
-            let removes =
-                self.follows_consumers() && matches!(verdict, Verdict::Ack | Verdict::Term);
             // An ack may also settle earlier messages, whose stamps are not later.
-            if removes
-                && time > 0
-                && let Some((&open, _)) = found.open().range(..=offset).next_back()
+            if time > 0
+                && let Some((&at, open)) = found.open().range(..=offset).next_back()
             {
-                if let Entry::Vacant(unknown) = stamps.entry(open) {
-                    let stored = read_message(step.scope, &*step.overlay, names.0, open)?;
-                    step.charge(stored.len() as u64);
-                    unknown.insert(decode(step.scope, open, stored)?.0.appended_at.0);
-                }
-                if time < stamps[&open] {
+                let stamp = match stamps.entry(at) {
+                    _ if open.stamp > 0 => open.stamp,
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(unknown) => {
+                        let stored = read_message(step.scope, &*step.overlay, names.0, at)?;
+                        step.charge(stored.len() as u64);
+                        *unknown.insert(decode(step.scope, at, stored)?.0.appended_at.0)
+                    }
+                };
+                let newest = self.added.newest.map_or(u64::MAX, |it| it.0);
+                let latest = if at == offset { stamp } else { newest };
+                if !(stamp..=latest).contains(&time) {
                     continue;
                 }
             }

@@ -44,6 +44,8 @@ const DELAYED_SINCE: u8 = 5;
 const SENT: u8 = 6;
 /// Precedes the state of a suspect.
 const SUSPECT: u8 = 7;
+/// Since format 6.
+const SENT_DATED: u8 = 8;
 
 /// The offsets that share a record in a pull consumer, whose commands change many at once.
 const OFFSETS_PER_RECORD: u64 = 32;
@@ -361,6 +363,9 @@ fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
         State::Retrying { token, pause_ms } => w.u8(RETRYING).varint(token.0).varint(pause_ms),
         State::Spent => w.u8(SPENT),
+        State::Sent { due, sequence } if open.stamp > 0 => {
+            w.u8(SENT_DATED).varint(open.stamp).varint(due.0).varint(sequence)
+        }
         State::Sent { due, sequence } => w.u8(SENT).varint(due.0).varint(sequence),
         State::Delayed { due, since: None } => w.u8(DELAYED).varint(due.0),
         State::Delayed { due, since: Some(since) } => {
@@ -393,14 +398,16 @@ pub(crate) fn decode_open(
 fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
     let first = r.u8("state of a message")?;
     let is_suspect = first == SUSPECT;
-    let state = match if is_suspect { r.u8("state of a suspect")? } else { first } {
+    let tag = if is_suspect { r.u8("state of a suspect")? } else { first };
+    let stamp = if tag == SENT_DATED { r.varint("message stamp")? } else { 0 };
+    let state = match tag {
         READY => State::Ready,
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
         RETRYING => {
             State::Retrying { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? }
         }
         SPENT => State::Spent,
-        SENT => {
+        SENT | SENT_DATED => {
             State::Sent { due: Timestamp(r.varint("due time")?), sequence: r.varint("sequence")? }
         }
         DELAYED => State::Delayed { due: Timestamp(r.varint("due time")?), since: None },
@@ -410,7 +417,7 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
         },
         other => return Err(unknown("state of a message", other)),
     };
-    Ok(Open { state, failures: r.varint("failures")?, is_suspect, key: Bytes::new() })
+    Ok(Open { state, failures: r.varint("failures")?, is_suspect, stamp, key: Bytes::new() })
 }
 
 pub(crate) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {

@@ -405,3 +405,20 @@ fn a_restored_consumer_may_be_idle_for_a_day() {
     shard.advance(1000);
     assert_eq!(shard.describe().consumers, 0);
 }
+
+#[test]
+fn verdict_is_checked_without_reading_its_message() {
+    let mut shard = with_extras(Extras::default());
+    shard.put("c", acked(), FIRST).unwrap();
+    shard.publish(vec![message("a")]);
+    // The stored message has another time.
+    let (version, messages) = (shard.scan("c", 1).seen.version, vec![(1, 7)]);
+    shard.pull(PullOp::TakeDated { consumer: "c".into(), version, messages, cursor: 2 }).unwrap();
+    shard.settle("c", &[(1, Verdict::Nak { delay_ms: 0 })]);
+    shard.replica.reopen();
+    for (time, left) in [(6, 1), (8, 1), (7, 0)] {
+        let verdicts = vec![(1, Verdict::Ack, time)];
+        shard.pull(PullOp::SettleDated { consumer: "c".into(), verdicts }).unwrap();
+        assert_eq!(shard.scan("c", 1).due.len(), left);
+    }
+}

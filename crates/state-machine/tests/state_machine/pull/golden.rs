@@ -236,3 +236,12 @@ fn dated_verdicts_have_golden_bytes() {
     op.encode(&mut w);
     assert_eq!(w.finish(), [9, 1, b'c', 1, 5, 3, 7]);
 }
+
+#[test]
+fn dated_take_has_golden_bytes() {
+    let op =
+        PullOp::TakeDated { consumer: "c".into(), version: 2, messages: vec![(5, 7)], cursor: 6 };
+    let mut w = atoll_base::codec::Writer::default();
+    op.encode(&mut w);
+    assert_eq!(w.finish(), [10, 1, b'c', 2, 6, 1, 5, 7]);
+}

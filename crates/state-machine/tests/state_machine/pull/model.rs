@@ -333,11 +333,14 @@ impl Run {
         let Some(&(&offset, &(_, deliveries))) = self.rng.pick(&delivered) else { return };
         let stored = self.shard.messages().into_iter().find(|it| it.offset == offset).unwrap();
         let stamp = stored.appended_at.0;
-        // An earlier time is that of another message which had this offset.
-        let time = *self.rng.pick(&[None, Some(0), Some(stamp), Some(stamp - 1)]).unwrap();
-        let is_stale = time == Some(stamp - 1) && self.model.extras.keep != Keep::Limits;
+        // Any other time is that of another message which had this offset.
+        let time = *self
+            .rng
+            .pick(&[None, Some(0), Some(stamp), Some(stamp - 1), Some(stamp + 1)])
+            .unwrap();
+        let is_stale = time.is_some_and(|it| it.abs_diff(stamp) == 1);
         match verdict {
-            Verdict::Ack | Verdict::Term if is_stale => {}
+            _ if is_stale => {}
             Verdict::Ack if it.options.acks == Acks::All => {
                 it.open.retain(|at, open| *at > offset || open.1 == 0);
             }
