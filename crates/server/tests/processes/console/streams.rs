@@ -96,7 +96,8 @@ async fn messages_have_pages_and_the_permissions_of_their_stream() {
         assert_eq!(bodies, Vec::from_iter(0..250), "{name}");
         assert_eq!(send("messages", &format!("{name}.dead"), start).1["rows"], json!([]));
     }
-    assert_eq!(send("messages", "app/plain", start).1["last"], "151");
+    let last = send("messages", "app/plain", start).1["last"].take();
+    assert_eq!(send("messages", "app/plain", &last).1["rows"][0]["offset"], "151");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

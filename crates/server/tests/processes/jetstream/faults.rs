@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, bodies};
 use super::{LONG, Nodes, stream_leader};
-use crate::harness::{done, eventually};
+use crate::harness::{done, eventually, http_json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deliveries_outlive_their_node_a_split_and_a_restore() {
@@ -253,5 +253,29 @@ async fn ack_from_before_a_restore_settles_no_newer_message() {
     for (delivery, left) in [(lost, 1), (new, 0)] {
         nats.ack(&delivery, "+ACK").await;
         assert_eq!(nats.must("CONSUMER.INFO.S.c", Value::Null).await["num_ack_pending"], left);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn console_shows_the_last_page_of_a_restored_bucket() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("KV_b", json!({})).await;
+    for _ in 0..120 {
+        nats.store("KV_b.key", "", "saved").await;
+    }
+    let path = nodes.cluster.folder().join("backup").display().to_string();
+    done(&nodes.cluster, &["backup", "create", &path]).await;
+    done(&nodes.cluster, &["backup", "restore", &path, "--replace"]).await;
+    let page = |from: &Value| {
+        let body = json!({ "keyspace": "default", "stream": "KV_b", "from": from });
+        let address = nodes.cluster.http_address(1);
+        http_json(&address, "POST /api/messages", "atoll-console: 1\r\n", &body).unwrap().1
+    };
+    for (first, newest) in [("21", "saved"), ("22", "new")] {
+        let last = page(&page(&json!(""))["last"]);
+        assert_eq!(last["rows"][0]["offset"], first, "{last}");
+        assert_eq!(last["rows"][99]["body"], newest);
+        nats.store("KV_b.key", "", "new").await;
     }
 }

@@ -1,13 +1,16 @@
 //! Lists the messages of a stream, and redrives its dead letters.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use atoll_client::pull::Select;
 use atoll_client::{Action, Code, Message, Stream, rfc3339};
 use atoll_state_machine::stream_home;
 use axum::extract::State;
 use axum::response::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::error::ApiError;
 use super::escape::{preview, unescape};
@@ -16,12 +19,16 @@ use super::{ConsoleUser, Live};
 
 /// The headers of a message that a list shows.
 const HEADERS_MAX: usize = 16;
+/// Stands for the offset of the last page, which may take a search.
+const LAST_PAGE: &str = "last";
+/// How long that search may take.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 pub(super) struct Selection {
     keyspace: String,
     stream: String,
-    /// An offset, or the `next` of the previous page.
+    /// An offset, or the `next` or `last` of another page.
     #[serde(default)]
     from: String,
 }
@@ -39,12 +46,15 @@ pub(super) async fn list(
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let stream = selection.open(&caller, Action::Read)?;
+    let _permit = live.reads.acquire().await;
     let mut reader = match selection.from.parse::<u64>() {
         Ok(offset) => stream.read().from(offset).start(),
         Err(_) if selection.from.is_empty() => stream.read().start(),
+        Err(_) if selection.from == LAST_PAGE => {
+            stream.read().from(last_page(&stream).await?).start()
+        }
         Err(_) => stream.read().resume(selection.from.parse()?).start(),
     };
-    let _permit = live.reads.acquire().await;
     let mut rows = Vec::new();
     while let Some(page) = reader.next_page().await {
         let page = match page {
@@ -65,15 +75,40 @@ pub(super) async fn list(
             }
             let (next, last) = match reader.position().zip(partition) {
                 Some((position, at)) => (position.with(at, message.offset).to_string(), None),
-                None => {
-                    let last = page.next.saturating_sub(PAGE_ROWS as u64).max(message.offset);
-                    (message.offset.to_string(), Some(last.to_string()))
-                }
+                None => (message.offset.to_string(), Some(LAST_PAGE)),
             };
             return Ok(Json(json!({ "rows": rows, "next": next, "last": last })));
         }
     }
     Ok(Json(json!({ "rows": rows })))
+}
+
+/// Finds the first offset from which all messages fit into a page. Offsets may have gaps of any size.
+async fn last_page(stream: &Stream) -> Result<u64, ApiError> {
+    let (status, _) = stream.counts().await?;
+    let rows = PAGE_ROWS as u64;
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    // Without gaps these bounds are equal.
+    let mut low = status.info.first + status.messages.saturating_sub(rows);
+    let mut high = status.info.next.saturating_sub(rows);
+    while low < high {
+        let middle = low.midpoint(high);
+        let mut from = middle;
+        let mut count = 0;
+        while count <= rows
+            && from < status.info.next
+            && let Some(scanned) =
+                stream.scan(Select::Filters(Vec::new()), from, 0, None, deadline).await?
+        {
+            count += scanned.more;
+            from = scanned.counted_to.max(from + 1);
+        }
+        match count > rows {
+            true => low = middle + 1,
+            false => high = middle,
+        }
+    }
+    Ok(low)
 }
 
 /// Moves all dead letters back to their stream.
@@ -88,7 +123,7 @@ pub(super) async fn redrive(
 fn message_json(message: &Message, partition: Option<u32>) -> Value {
     let headers = message.headers.iter().take(HEADERS_MAX);
     let headers = headers.map(|(name, value)| format!("{}: {}", preview(name), preview(value)));
-    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(message.appended_at.0);
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(message.appended_at.0);
     json!({
         "offset": message.offset.to_string(),
         "partition": partition,
