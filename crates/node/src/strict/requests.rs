@@ -698,9 +698,13 @@ fn check_encoding(command: &Command) -> Result<(), Failure> {
     })
 }
 
-/// Rejects an id that could not be decoded from the log.
+/// Rejects an id that could not be decoded from the log, or that no session's floor can pass.
 fn check_id(id: &CommandId) -> Result<(), Failure> {
     let (sequence, first) = (id.sequence, id.first_unacknowledged);
+    if sequence.0 == u64::MAX {
+        let text = format!("request id refused: sequence {sequence}, limit {}", u64::MAX - 1);
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
     if first.0 > 0 && first <= sequence {
         return Ok(());
     }

@@ -138,7 +138,7 @@ impl Session {
     fn pop(&mut self) {
         if let Some(Request { sequence, kept, .. }) = self.replies.pop_front() {
             self.bytes -= kept.bytes();
-            self.floor = self.floor.max(sequence.next());
+            self.floor = self.floor.max(Sequence(sequence.0.saturating_add(1)));
         }
     }
 
@@ -297,6 +297,15 @@ mod tests {
         assert_eq!(session.encode(), bytes);
         assert_eq!(UserHash::in_record(bytes), session.owner);
         assert_eq!(Session::decode(Bytes::from_static(bytes)), Ok(session));
+    }
+
+    #[test]
+    fn reply_to_the_highest_sequence_can_be_dropped() {
+        let sequence = Sequence(u64::MAX);
+        let request = Request { sequence, checksum: None, kept: Kept::Put(Revision(7)) };
+        let mut session = Session { replies: [request].into(), ..Session::default() };
+        session.shrink_to(0);
+        assert_eq!(session.floor, sequence);
     }
 
     #[test]
