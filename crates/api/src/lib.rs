@@ -81,7 +81,7 @@ pub use lock_op::{
     LockRequestId, LockRequestState, Mode, Token, Wait,
 };
 pub use mark_op::{MarkOp, Swept, ValidTokens};
-pub use owner::{LeaseOwner, OwnedGrant, OwnedOp, Owner};
+pub use owner::{LeaseOwner, OwnedGrant, OwnedOp, Owner, UserHash};
 pub use past::{CLOCK_SKEW_MAX_MS, DatedVersion, PastRevisions};
 pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
 pub use record::{KeyValue, Record};

@@ -45,6 +45,11 @@ pub struct OwnedOp {
     pub op: Op,
 }
 
+/// The checksum of a user's name, where the name would take too much room. Users with the same
+/// checksum count as one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct UserHash(pub u32);
+
 /// The owner of a lease or session.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -57,6 +62,14 @@ pub struct LeaseOwner {
     pub host: String,
     /// The time since the grant, by the wall clocks of the shard's leaders.
     pub age: Duration,
+}
+
+impl UserHash {
+    /// Computes the checksum of a name.
+    #[must_use]
+    pub fn of(user: &str) -> Self {
+        Self(atoll_base::checksum::crc32c(user.as_bytes()))
+    }
 }
 
 impl Owner {

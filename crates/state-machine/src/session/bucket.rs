@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::UserHash;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ClientId, Timestamp};
 use bytes::Bytes;
 
-use super::replies::{Session, UserHash};
+use super::replies::{Session, owner_in};
 use crate::shares::{Share, excess, share_of};
 
 const VERSION: u8 = 1;
@@ -40,7 +41,7 @@ impl Bucket {
     /// How much of its room for `limit` sessions is in use.
     pub(super) fn share(&self, owner: Option<UserHash>, limit: u64) -> Share {
         let mut counts = BTreeMap::<_, u64>::new();
-        for user in self.0.iter().filter_map(|(_, record)| UserHash::in_record(record)) {
+        for user in self.0.iter().filter_map(|(_, record)| owner_in(record)) {
             *counts.entry(user).or_default() += 1;
         }
         let of_user = owner.and_then(|it| counts.get(&it).copied()).unwrap_or(0);
@@ -74,7 +75,7 @@ impl Bucket {
         self.0.push((client, session.encode().into()));
         let (mut bytes, bytes_max) = self.size_and_limit(session.owner);
         for cost in [SMALL_SESSION_BYTES, 0] {
-            let own = self.0.iter_mut().filter(|(_, it)| UserHash::in_record(it) == session.owner);
+            let own = self.0.iter_mut().filter(|(_, it)| owner_in(it) == session.owner);
             for (_, record) in own.filter(|(_, it)| it.len() as u64 > cost) {
                 if bytes <= bytes_max {
                     break;
@@ -93,7 +94,7 @@ impl Bucket {
     fn size_and_limit(&self, owner: Option<UserHash>) -> (usize, usize) {
         let mut sizes = BTreeMap::<_, usize>::new();
         for (_, record) in &self.0 {
-            *sizes.entry(UserHash::in_record(record)).or_default() += ENTRY_BYTES + record.len();
+            *sizes.entry(owner_in(record)).or_default() += ENTRY_BYTES + record.len();
         }
         let own = sizes.remove(&owner).unwrap_or(0);
         let equal_part = BYTES_MAX / (sizes.len() + 1);

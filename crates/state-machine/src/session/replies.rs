@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use atoll_api::refusal::Refusal;
-use atoll_api::{CommandId, Reply};
+use atoll_api::{CommandId, Reply, UserHash};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
@@ -20,21 +20,10 @@ const PLAIN_PUT: u8 = 1;
 /// Tags the checksum of a request, which precedes its reply; no reply has this tag.
 const CHECKSUM: u8 = 255;
 
-/// The checksum of a user's name, which would take too much of a bucket. Users with the same
-/// checksum have one share.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct UserHash(u32);
-
-impl UserHash {
-    pub(super) fn of(user: &str) -> Self {
-        Self(atoll_base::checksum::crc32c(user.as_bytes()))
-    }
-
-    /// The owner of an encoded session.
-    pub(super) fn in_record(record: &[u8]) -> Option<Self> {
-        let rest = record.strip_prefix(&[VERSION_WITH_OWNER])?;
-        Some(Self(u32::from_le_bytes(*rest.first_chunk()?)))
-    }
+/// The owner of an encoded session.
+pub(super) fn owner_in(record: &[u8]) -> Option<UserHash> {
+    let rest = record.strip_prefix(&[VERSION_WITH_OWNER])?;
+    Some(UserHash(u32::from_le_bytes(*rest.first_chunk()?)))
 }
 
 /// A stored reply.
@@ -295,7 +284,7 @@ mod tests {
         let session = Session::new(Some("a"), Timestamp(9));
         let bytes = b"\x02\x30\x43\xd0\xc1\x09\x00";
         assert_eq!(session.encode(), bytes);
-        assert_eq!(UserHash::in_record(bytes), session.owner);
+        assert_eq!(owner_in(bytes), session.owner);
         assert_eq!(Session::decode(Bytes::from_static(bytes)), Ok(session));
     }
 
