@@ -37,7 +37,7 @@ pub struct Output {
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
     /// Cross-shard transactions that seem abandoned by their coordinators. The node must settle
     /// them; they are reported repeatedly until then.
-    pub unsettled: Vec<Unsettled>,
+    pub unsettled: Vec<(Unsettled, Option<std::sync::Arc<str>>)>,
     /// Shards whose fencing marks the node should sweep. They are reported repeatedly until then.
     pub marks_to_sweep: Vec<ShardId>,
     /// In-sync records to write to the catalog by compare-and-set. They may be dropped: replicas

@@ -46,7 +46,7 @@ pub(crate) struct TurnContext {
     /// The catalog's changes, from shard 1.
     pub(crate) catalog: Vec<Event>,
     /// Transactions over several shards that seem abandoned.
-    pub(crate) unsettled: Vec<Unsettled>,
+    pub(crate) unsettled: Vec<(Unsettled, Option<Arc<str>>)>,
     /// See `Output::marks_to_sweep`.
     pub(crate) marks_to_sweep: Vec<ShardId>,
     /// See `Output::described`.

@@ -149,9 +149,11 @@ impl ApplyBatch<'_> {
         );
         let failure = Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) };
         let Some(id) = command.id else { return Reply::Failed(failure) };
-        if self.load_session(id.client, usize::MAX).is_err() {
+        match self.load_session(id.client, usize::MAX) {
             // It may be the retry of a command that was applied.
-            return Reply::Failed(Failure { happened: Happened::Maybe, ..failure });
+            Err(_) => return Reply::Failed(Failure { happened: Happened::Maybe, ..failure }),
+            Ok(Some(refusal)) => return refusal,
+            Ok(None) => {}
         }
         let refusal = Reply::Failed(failure);
         let (state, limits) = (&mut self.kv.state, &self.kv.limits);

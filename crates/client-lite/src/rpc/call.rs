@@ -113,6 +113,7 @@ impl Inner {
         body: impl Fn(&Route) -> RequestBody,
     ) -> Result<(ShardId, ResponseBody), Failure> {
         let mut id_guard: Option<CommandIdGuard> = None;
+        let mut user = None;
         // An earlier request with the same deadline may have waited for a quota.
         let is_bulk = is_waiting_for_rate_quotas();
         if is_bulk && deadline <= Instant::now() {
@@ -121,7 +122,12 @@ impl Inner {
         loop {
             let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
             let mut body = body(&route);
-            let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
+            // An id from before an upgrade is shared, so its retries must not claim it for a user.
+            if id_guard.is_none() {
+                user = self.user_of(&route, &body);
+            }
+            let take_id =
+                |pool| Ok(id_guard.insert(route.state.ids.take(pool, user.as_deref())?).id);
             call.on_keyspace(route.keyspace)?;
             if let RequestBody::Command(Command { op: Op::Guarded(op), .. }) = &body {
                 self.check_guards(&op.guards).map_err(|it| call.on_no_route(it))?;
@@ -135,7 +141,7 @@ impl Inner {
             }
             let timeout = call.attempt_timeout(route.protocol);
             let until = timeout.map_or(deadline, |it| deadline.min(Instant::now() + it));
-            let failure = match self.attempt(&route, body, until).await {
+            let failure = match self.attempt_as(user.clone(), &route, body, until).await {
                 Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
                 Ok(response) => return Ok((route.shard, response)),
             };
@@ -208,9 +214,35 @@ impl Inner {
         }
     }
 
+    /// The user of the gateway's current call, if the shard records users. Such users share no
+    /// client id (SESSION-7).
+    pub(crate) fn caller(&self, route: &Route) -> Option<Arc<str>> {
+        atoll_client_connection::observer::user_with_share().filter(|_| {
+            route.shard != ShardId::SYSTEM
+                && self.map.load().catalog.format().has(Feature::ResourceOwners)
+        })
+    }
+
+    /// The user for whom the shard will apply a command.
+    fn user_of(&self, route: &Route, body: &RequestBody) -> Option<Arc<str>> {
+        let RequestBody::Command(command) = body else { return None };
+        let Op::Owned(owned) = &command.op else { return self.caller(route) };
+        self.caller(route).or_else(|| Some(Arc::clone(&owned.user)))
+    }
+
     /// Sends a request once.
-    pub(crate) async fn attempt(
+    pub(crate) fn attempt(
         &self,
+        route: &Route,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<ResponseBody, Failure>> {
+        self.attempt_as(self.caller(route), route, body, deadline)
+    }
+
+    async fn attempt_as(
+        &self,
+        user: Option<Arc<str>>,
         route: &Route,
         mut body: RequestBody,
         deadline: Instant,
@@ -239,11 +271,9 @@ impl Inner {
             }
         }
         if let RequestBody::Command(command) = &mut body
-            && let Some(user) = atoll_client_connection::observer::user_with_share()
-            && route.shard != ShardId::SYSTEM
-            && map.catalog.format().has(Feature::ResourceOwners)
+            && user.is_some()
         {
-            command.set_user(Some(user));
+            command.set_user(user);
         }
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);

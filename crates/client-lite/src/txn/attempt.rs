@@ -74,7 +74,10 @@ impl Inner {
         let outcome = match division {
             Ok(Division::One { key, op }) => {
                 let route = self.locate(Where::Part(&key), deadline).await?;
-                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
+                let id_guard = route
+                    .state
+                    .ids
+                    .take(IdPool::Writes, self.caller(&route).as_deref().or(user))?;
                 if let Some(priority) = priority {
                     let attempt = Some(id_guard.id.into());
                     priority.reserve([(route.shard, &key, &op)], attempt, deadline).await;

@@ -30,7 +30,9 @@ impl Inner {
     /// `None` if nothing has happened, and the client coordinates itself.
     pub(super) async fn delegate(&self, plan: &Plan, terms: Terms<'_>) -> Option<Outcome> {
         let (anchor, route) = self.far_anchor(plan)?;
-        let id_guard = route.state.ids.take(IdPool::Writes, terms.user).ok()?;
+        let caller = self.caller(&route);
+        let id_guard =
+            route.state.ids.take(IdPool::Writes, caller.as_deref().or(terms.user)).ok()?;
         let request = encode_transact(id_guard.id, plan.clone(), &self.map.load().catalog)?;
         let node = self.map.load().node(route.node).ok()?.clone();
         let connect = node.channel.get_or_try_init(|| self.links.channel(&node.address));

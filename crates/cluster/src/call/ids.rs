@@ -9,6 +9,8 @@
 //!
 //! An id is acknowledged when its call completes or is dropped, since no retry can follow.
 
+use std::collections::BTreeMap;
+
 use atoll_api::CommandId;
 use atoll_base::{ClientId, Code, Failure, Sequence};
 
@@ -16,13 +18,16 @@ use atoll_base::{ClientId, Code, Failure, Sequence};
 const WINDOW: u32 = 128;
 /// Maximum identities per shard, pool and user. When all windows are full, writes are rejected.
 const IDENTITIES_MAX: usize = 64;
-/// At this many identities of all users, the idle ones are discarded.
-const IDLE_MAX: usize = 1024;
+/// At this many users, the idle ones are discarded. It is twice what a cluster can have, so only
+/// deleted users lead to it.
+const USERS_MAX: usize = 20_000;
 
 /// The identities of one shard.
 #[derive(Debug, Default)]
 pub struct CommandIds {
-    identities: Vec<Identity>,
+    /// By the user of a gateway that they are reserved for. The others have the empty name.
+    identities: BTreeMap<Box<str>, Vec<Identity>>,
+    users: BTreeMap<ClientId, Box<str>>,
 }
 
 /// Which calls share identities.
@@ -39,8 +44,6 @@ pub enum IdPool {
 struct Identity {
     client: ClientId,
     pool: IdPool,
-    /// The user of a gateway that it is reserved for.
-    user: Option<Box<str>>,
     /// The oldest unacknowledged sequence.
     first: u64,
     /// The next sequence to assign.
@@ -81,9 +84,9 @@ impl CommandIds {
         user: Option<&str>,
         random: impl FnOnce() -> u64,
     ) -> Result<CommandId, Failure> {
-        let identities = &mut self.identities;
-        let is_own =
-            |identity: &Identity| identity.pool == pool && identity.user.as_deref() == user;
+        let user = user.unwrap_or_default();
+        let identities = self.identities.get_mut(user).map(Vec::as_mut_slice).unwrap_or_default();
+        let is_own = |identity: &Identity| identity.pool == pool;
         if let Some(id) = identities.iter_mut().filter(|i| is_own(i)).find_map(Identity::take) {
             return Ok(id);
         }
@@ -96,26 +99,33 @@ impl CommandIds {
                 ),
             ));
         }
-        if identities.len() >= IDLE_MAX {
-            identities.retain(|i| i.first < i.next);
+        if self.identities.len() >= USERS_MAX {
+            self.identities.retain(|_, all| all.iter().any(|i| i.first < i.next));
+            self.users.retain(|_, user| self.identities.contains_key(&**user));
         }
-        let (client, user) = (ClientId(random().max(1)), user.map(Box::from));
-        let mut identity = Identity { client, pool, user, first: 1, next: 1, acknowledged: 0 };
+        let client = ClientId(random().max(1));
+        let mut identity = Identity { client, pool, first: 1, next: 1, acknowledged: 0 };
         let id = identity.take().expect("a new window is empty");
-        identities.push(identity);
+        self.identities.entry(user.into()).or_default().push(identity);
+        self.users.insert(client, user.into());
         Ok(id)
     }
 
     /// Marks the id as finished: it will not be retried.
     pub fn acknowledge(&mut self, id: CommandId) {
-        if let Some(identity) = self.identities.iter_mut().find(|i| i.client == id.client) {
+        if let Some(all) = self.users.get(&id.client).and_then(|it| self.identities.get_mut(it))
+            && let Some(identity) = all.iter_mut().find(|i| i.client == id.client)
+        {
             identity.acknowledge(id.sequence);
         }
     }
 
     /// Discards the identity of this id, so that none of its open ids is ever acknowledged.
     pub fn retire(&mut self, id: CommandId) {
-        self.identities.retain(|i| i.client != id.client);
+        if let Some(all) = self.users.remove(&id.client).and_then(|it| self.identities.get_mut(&it))
+        {
+            all.retain(|i| i.client != id.client);
+        }
     }
 }
 
@@ -178,14 +188,26 @@ mod tests {
     }
 
     #[test]
+    fn every_user_of_a_cluster_keeps_its_client_id() {
+        let mut ids = CommandIds::default();
+        for sequence in [1, 2] {
+            for user in 0..10_000 {
+                let id = take(&mut ids, Some(&user.to_string())).unwrap();
+                assert_eq!(id.sequence, Sequence(sequence));
+                ids.acknowledge(id);
+            }
+        }
+    }
+
+    #[test]
     fn idle_identities_of_users_are_discarded() {
         let mut ids = CommandIds::default();
         let open = take(&mut ids, None).unwrap();
-        for user in 0..IDLE_MAX {
+        for user in 0..USERS_MAX {
             let id = take(&mut ids, Some(&user.to_string())).unwrap();
             ids.acknowledge(id);
         }
-        assert_eq!(ids.identities.len(), 2);
+        assert_eq!((ids.identities.len(), ids.users.len()), (2, 2));
         assert_eq!(take(&mut ids, None).unwrap().client, open.client);
     }
 }

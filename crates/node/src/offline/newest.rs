@@ -84,13 +84,16 @@ impl OfflineCluster {
         let states = self.strict.values().map(|it| &it.state);
         let committed: BTreeSet<_> = states
             .flat_map(|state| {
-                state.unsettled().map(|it| it.txn).filter(|txn| state.has_decision(*txn))
+                let decisions = state
+                    .unsettled()
+                    .filter(|it| it.part == it.anchor && state.has_decision(it.txn));
+                decisions.map(|it| (it.txn, it.anchor))
             })
             .collect();
         for (shard, Stored { state, engine }) in &mut self.strict {
             let (mut batch, mut undecided) = (BatchWriter::new(state.clock()), 0);
-            for open in state.unsettled().filter(|it| state.has_intent(it.txn)) {
-                if committed.contains(&open.txn) {
+            for open in state.unsettled().filter(|it| it.part != it.anchor) {
+                if committed.contains(&(open.txn, open.anchor)) {
                     let (txn, key, decision) = (open.txn, open.part.key, Decision::Commit);
                     batch.push(&Command::anonymous(Op::Intent(IntentOp::Resolve {
                         txn,

@@ -92,7 +92,7 @@ impl Replica {
         if let Err(failure) = admitted {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
-            let stored = self.stored_response(&request.body, &failure, turn);
+            let stored = self.stored_response(&request.body, user.as_deref(), &failure, turn);
             turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
             return;
         }

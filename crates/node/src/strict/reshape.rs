@@ -145,6 +145,7 @@ impl Replica {
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
+        user: Option<&str>,
         refusal: &Failure,
         turn: &TurnContext,
     ) -> Option<Result<ResponseBody, Failure>> {
@@ -154,7 +155,8 @@ impl Replica {
         if refusal.code != Code::StaleEpoch || !has_many_keys {
             return None;
         }
-        let stored = self.state_machine()?.stored_reply(turn.engine.as_ref(), id).transpose()?;
+        let stored =
+            self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user).transpose()?;
         let unknown = |error| Reply::Failed(Failure::new(Code::Indeterminate, text_of(&error)));
         Some(match stored.map_or_else(unknown, |reply| op.reply_to_retry(reply)) {
             Reply::Failed(failure) => Err(failure),

@@ -15,7 +15,10 @@ impl Replica {
                 if !abandoned.is_empty() {
                     atoll_base::cov_mark!("a leader reported an abandoned transaction");
                 }
-                turn.unsettled.extend(abandoned);
+                for found in abandoned {
+                    let owner = state_machine.owner_of_unsettled(&found);
+                    turn.unsettled.push((found, owner));
+                }
             }
             _ => self.unfinished.clear(),
         }

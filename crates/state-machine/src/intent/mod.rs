@@ -39,6 +39,7 @@ mod table;
 mod usage;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use atoll_api::access::{Access, accesses, accesses_of, count_ranges};
 use atoll_api::refusal::Refusal;
@@ -135,12 +136,16 @@ impl ApplyBatch<'_> {
         }
         if let IntentOp::Outcome { txn, .. } = &op
             && let Some(refusal) = self.load_session_for_outcome(*txn)?
+            && (id.is_some() || !self.has_own_decision(*txn))
         {
             return Ok(refusal);
         }
         let owner = self.kv.user.clone();
         let ranges = self.intents.range_count();
         let done = match op {
+            _ if self.ends_txn_of_other_user(&op) => {
+                refuse(Code::PermissionDenied, "the transaction belongs to another user")
+            }
             IntentOp::Prepare { txn, key, anchor, part, guards } => {
                 let (leases, time) =
                     (BTreeSet::new(), self.kv.time().filter(|it| self.is_within(1, *it)));
@@ -180,6 +185,22 @@ impl ApplyBatch<'_> {
         }
     }
 
+    /// A recovery must learn of a commit even if a merge has given the session to another user.
+    fn has_own_decision(&self, txn: TxnId) -> bool {
+        let decision = self.intents.decisions().get(&txn);
+        decision.is_some_and(|it| it.owner.is_none() || it.owner == self.kv.user)
+    }
+
+    /// Whether a user with a share would remove the intent or the decision of another such user.
+    fn ends_txn_of_other_user(&self, op: &IntentOp) -> bool {
+        let owner = match op {
+            IntentOp::Resolve { txn, .. } => self.intents.intents().get(txn).map(|it| &it.owner),
+            IntentOp::Forget { txn, .. } => self.intents.decisions().get(txn).map(|it| &it.owner),
+            _ => None,
+        };
+        matches!((owner, &self.kv.user), (Some(Some(owner)), Some(user)) if owner != user)
+    }
+
     /// Commits unless the request has a stored reply, and stores one with the decision (TXN-7).
     pub(crate) fn commit_once(
         &mut self,
@@ -195,9 +216,15 @@ impl ApplyBatch<'_> {
         if let Err(failure) = check_holds(&self.kv.scope, &anchor.key) {
             return Ok(Reply::Failed(failure));
         }
-        if let Some(Reply::Failed(full)) = self.load_session(request.client, BUCKET_CLIENTS_MAX)? {
+        if let Some(Reply::Failed(failure)) =
+            self.load_session(request.client, BUCKET_CLIENTS_MAX)?
+        {
             // This reply is stored, so it has to end the attempt.
-            return refused(Code::Conflict, &full.message);
+            return match failure.code {
+                // The coordinator then asks for the outcome, and gets the refusal itself.
+                Code::SessionExpired => refused(Code::AlreadyExists, &failure.message),
+                _ => refused(Code::Conflict, &failure.message),
+            };
         }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         let next = &mut self.kv.state.forgotten_next;
@@ -437,6 +464,15 @@ impl StateMachine {
             Unsettled { txn: *txn, part: anchor.clone(), anchor }
         });
         intents.chain(decisions)
+    }
+
+    /// The user with a share who has left this intent or decision.
+    #[must_use]
+    pub fn owner_of_unsettled(&self, found: &Unsettled) -> Option<Arc<str>> {
+        match self.intents.intents().get(&found.txn) {
+            Some(it) if it.anchor == found.anchor && it.key == found.part.key => it.owner.clone(),
+            _ => self.intents.decisions().get(&found.txn)?.owner.clone(),
+        }
     }
 
     /// Whether an intent writes keys in `start..end`. Reads must then wait: the transaction may

@@ -47,22 +47,40 @@ impl StateMachine {
         &self,
         engine: &dyn Engine,
         id: &CommandId,
+        user: Option<&str>,
     ) -> Result<Option<Reply>, MachineError> {
-        if let Some(reply) = self.sessions.stored_reply(id) {
-            return Ok(Some(reply));
+        let reply = |it: &Session| it.refusal_of(user, id.client).or_else(|| it.reply_to_retry(id));
+        if let Some(session) = self.sessions.get(id.client) {
+            return Ok(reply(session));
         }
         let mut bucket = read_bucket(&self.scope, &Overlay::new(engine), bucket_of(id.client))?;
-        Ok(bucket
-            .take(id.client)
-            .map_err(malformed(&self.scope))?
-            .and_then(|it| it.reply_to_retry(id)))
+        Ok(bucket.take(id.client).map_err(malformed(&self.scope))?.as_ref().and_then(reply))
     }
 }
 
 impl ApplyBatch<'_> {
-    /// Brings a client's session into memory. This must precede [`SessionTable::admit`]. Returns the
-    /// refusal of a new client whose bucket has `clients_max` sessions, or its user's share of them.
+    /// Prepares a client's session for a write. This must precede [`SessionTable::admit`]. Returns
+    /// the refusal if there is no room for the session, or if it is another user's.
     pub(crate) fn load_session(
+        &mut self,
+        client: ClientId,
+        clients_max: usize,
+    ) -> Result<Option<Reply>, MachineError> {
+        let refusal = self.fetch_session(client, clients_max)?;
+        if let Some(user) = self.kv.user.as_deref().filter(|_| self.has_archive()) {
+            self.sessions.claim(client, user);
+        }
+        Ok(refusal.or_else(|| self.refusal_of_other_user(client)))
+    }
+
+    fn refusal_of_other_user(&self, client: ClientId) -> Option<Reply> {
+        let user = self.kv.user.as_deref()?;
+        self.sessions.get(client)?.refusal_of(Some(user), client)
+    }
+
+    /// Brings a client's session into memory. Returns the refusal of a new client whose bucket has
+    /// `clients_max` sessions, or its user's share of them.
+    fn fetch_session(
         &mut self,
         client: ClientId,
         clients_max: usize,
@@ -75,7 +93,7 @@ impl ApplyBatch<'_> {
         if self.sessions.knows(client) {
             return Ok(None);
         }
-        let session = Session::new(self.kv.user.as_deref(), self.kv.state.clock);
+        let session = Session::unclaimed(self.kv.user.as_deref(), self.kv.state.clock);
         let share = bucket.share(session.owner, clients_max as u64);
         if share.of_all >= share.limit {
             let text = format!(
@@ -102,12 +120,20 @@ impl ApplyBatch<'_> {
         txn: TxnId,
     ) -> Result<Option<Reply>, MachineError> {
         if self.has_archive() && self.sessions.has_forgotten(txn.client) {
+            let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(txn.client))?;
+            let archived = bucket.take(txn.client).map_err(malformed(&self.kv.scope))?;
+            let refusal =
+                archived.and_then(|it| it.refusal_of(self.kv.user.as_deref(), txn.client));
+            if refusal.is_some() {
+                return Ok(refusal);
+            }
             // A late commit must still be refused when the record that its client is forgotten has gone.
-            let mut session = Session::new(self.kv.user.as_deref(), self.kv.state.clock);
+            let mut session = Session::unclaimed(self.kv.user.as_deref(), self.kv.state.clock);
             session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
             self.archive(txn.client, session)?;
         }
-        self.load_session(txn.client, 8 * BUCKET_CLIENTS_MAX)
+        let refusal = self.fetch_session(txn.client, 8 * BUCKET_CLIENTS_MAX)?;
+        Ok(refusal.or_else(|| self.refusal_of_other_user(txn.client)))
     }
 
     /// Moves the least recently used sessions to the archive, at the end of an entry.

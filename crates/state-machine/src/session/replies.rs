@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use atoll_api::refusal::Refusal;
 use atoll_api::{CommandId, Reply, UserHash};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
+use atoll_base::{ClientId, Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
 use crate::limits::MachineLimits;
@@ -13,6 +13,7 @@ use crate::limits::MachineLimits;
 const VERSION: u8 = 1;
 /// Since format 6.
 const VERSION_WITH_OWNER: u8 = 2;
+const VERSION_UNCLAIMED: u8 = 3;
 
 /// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
@@ -22,7 +23,7 @@ const CHECKSUM: u8 = 255;
 
 /// The owner of an encoded session.
 pub(super) fn owner_in(record: &[u8]) -> Option<UserHash> {
-    let rest = record.strip_prefix(&[VERSION_WITH_OWNER])?;
+    let [VERSION_WITH_OWNER | VERSION_UNCLAIMED, rest @ ..] = record else { return None };
     Some(UserHash(u32::from_le_bytes(*rest.first_chunk()?)))
 }
 
@@ -87,8 +88,10 @@ struct Request {
 /// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
-    /// The user of its first command, if that user has a share.
+    /// The first user with a share who has used it.
     pub(super) owner: Option<UserHash>,
+    /// The owner has only asked for outcomes. It counts against that share until a user writes.
+    pub(super) is_unclaimed: bool,
     /// Log time of its last command.
     pub(super) last_used: Timestamp,
     /// Replies below this sequence were acknowledged or evicted.
@@ -102,6 +105,22 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(user: Option<&str>, last_used: Timestamp) -> Self {
         Self { owner: user.map(UserHash::of), last_used, ..Self::default() }
+    }
+
+    /// The session that `user` adds. It is open to other users until [`Self::claim`].
+    pub(super) fn unclaimed(user: Option<&str>, last_used: Timestamp) -> Self {
+        Self { is_unclaimed: user.is_some(), ..Self::new(user, last_used) }
+    }
+
+    /// Gives it to `user`, unless a user has written in it.
+    pub(super) fn claim(&mut self, user: &str) {
+        if self.writer().is_none() {
+            (self.owner, self.is_unclaimed) = (Some(UserHash::of(user)), false);
+        }
+    }
+
+    fn writer(&self) -> Option<UserHash> {
+        self.owner.filter(|_| !self.is_unclaimed)
     }
 
     /// Bytes of its encoded replies, plus a fixed overhead for each.
@@ -139,6 +158,16 @@ impl Session {
             }
             _ => Err(self.replies.len()),
         }
+    }
+
+    /// The reply to all requests of `user`, if the session is another user's (SESSION-7).
+    pub(super) fn refusal_of(&self, user: Option<&str>, client: ClientId) -> Option<Reply> {
+        if self.writer()? == UserHash::of(user?) {
+            return None;
+        }
+        // The request may be the retry of one that was applied before the session had this owner.
+        let message = format!("client id {client} belongs to another user: choose a new one");
+        Some(Reply::Failed(Failure::new(Code::SessionExpired, message)))
     }
 
     /// The reply to the request with this id, if the id was or may have been used (SESSION-5).
@@ -179,7 +208,13 @@ impl Session {
     /// Adds the same client's session of another shard. A result replaces a refusal.
     pub(super) fn absorb(&mut self, mut other: Self) {
         self.last_used = self.last_used.max(other.last_used);
-        self.owner = self.owner.or(other.owner);
+        let writer = self.writer().or(other.writer());
+        self.owner = writer.or(self.owner).or(other.owner);
+        self.is_unclaimed = self.owner != writer;
+        if other.writer().is_some() && other.owner != self.owner {
+            // The owner must not take another user's replies for its own (SESSION-7).
+            other.shrink_to(0);
+        }
         self.acknowledge(other.floor);
         other.acknowledge(self.floor);
         for request in other.replies {
@@ -195,6 +230,7 @@ impl Session {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(16 + 6 * self.replies.len() + self.bytes as usize);
         match self.owner {
+            Some(owner) if self.is_unclaimed => w.u8(VERSION_UNCLAIMED).u32_fixed(owner.0),
             Some(owner) => w.u8(VERSION_WITH_OWNER).u32_fixed(owner.0),
             None => w.u8(VERSION),
         };
@@ -217,14 +253,16 @@ impl Session {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let owner = match r.u8("session version")? {
+        let version = r.u8("session version")?;
+        let is_unclaimed = version == VERSION_UNCLAIMED;
+        let owner = match version {
             VERSION => None,
-            VERSION_WITH_OWNER => Some(UserHash(r.u32_fixed("session owner")?)),
+            VERSION_WITH_OWNER | VERSION_UNCLAIMED => Some(UserHash(r.u32_fixed("session owner")?)),
             other => return Err(unknown("session version", other)),
         };
         let last_used = Timestamp(r.varint("session last used")?);
         let floor = Sequence(r.varint("session floor")?);
-        let mut session = Self { owner, last_used, floor, ..Self::default() };
+        let mut session = Self { owner, is_unclaimed, last_used, floor, ..Self::default() };
         let mut before = floor.0;
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;

@@ -311,8 +311,15 @@ impl SessionTable {
         }
     }
 
-    pub(crate) fn stored_reply(&self, id: &CommandId) -> Option<Reply> {
-        self.clients.get(&id.client)?.reply_to_retry(id)
+    pub(super) fn get(&self, client: ClientId) -> Option<&Session> {
+        self.clients.get(&client)
+    }
+
+    /// Gives a session that has no owner to `user`. [`Self::admit`] must follow, which saves it.
+    pub(super) fn claim(&mut self, client: ClientId, user: &str) {
+        if let Some(session) = self.clients.get_mut(&client) {
+            session.claim(user);
+        }
     }
 
     /// The records that the engine should hold, for checks.

@@ -3,8 +3,8 @@
 use atoll_base::{Code, Epoch, KeyspaceId, Rng, Timestamp};
 use atoll_state_machine::increment::Increment;
 use atoll_state_machine::{
-    Command, CommandId, CommitOnceOp, HistoryOp, IntentOp, MachineLimits, Op, PartKey, PutOp,
-    Reply, TxnOp, TxnStep,
+    Command, CommandId, CommitOnceOp, Decision, HistoryOp, IntentOp, MachineLimits, Op, PartKey,
+    PutOp, Reply, TxnOp, TxnStep,
 };
 use atoll_storage::{Engine, Tree, WriteBatch};
 
@@ -90,7 +90,7 @@ fn repeats_get_their_first_replies_through_splits_merges_and_snapshots() {
         }
         left.check();
         for (_, command, reply) in sent.into_iter().filter(|it| it.0 == "a") {
-            let stored = left.state_machine.stored_reply(&left.engine, &command.id.unwrap());
+            let stored = left.state_machine.stored_reply(&left.engine, &command.id.unwrap(), None);
             assert_eq!(stored.unwrap(), Some(reply));
         }
     }
@@ -214,7 +214,10 @@ fn short_lived_clients_cost_a_busy_one_no_replies() {
 
 /// The only command of a user's client, whose session belongs into the first bucket.
 fn put_of(user: &str, number: u64, key: &'static str) -> Command {
-    let mut command = put(number.wrapping_mul(0xf1de_83e1_9937_733d), 1, key);
+    by(user, put(number.wrapping_mul(0xf1de_83e1_9937_733d), 1, key))
+}
+
+fn by(user: &str, mut command: Command) -> Command {
     command.op.replace_user(Some(user.into()));
     command
 }
@@ -293,4 +296,110 @@ fn split_and_merge_of_full_archives_stay_within_the_work_of_a_turn() {
         left.apply(&[left.entry(NOW, &[])]);
     }
     assert!(left.state_machine.session_count() <= 1000);
+}
+
+#[test]
+fn other_user_changes_nothing_in_a_session_wherever_it_is() {
+    let moves: [fn(Replica) -> Replica; 4] = [
+        |shard| shard.reloaded(),
+        |shard| shard.installed(),
+        |mut shard| shard.split(NOW, &"m".into(), Epoch(2)),
+        |mut shard| {
+            let right = shard.split(NOW, &"m".into(), Epoch(2));
+            shard.merge(NOW, right, Epoch(3));
+            shard
+        },
+    ];
+    let (first, next) = (put(1, 1, "n"), put(1, 2, "n"));
+    let outcome = Op::Intent(IntentOp::Outcome { txn: next.id.unwrap().into(), key: "n".into() });
+    // The later clients push the session into the archive.
+    for (moved, clients) in moves.into_iter().flat_map(|it| [(it, 0), (it, 20)]) {
+        let mut shard = new();
+        let reply = shard.run(NOW, by("owner", first.clone()));
+        add_clients(&mut shard, 10..10 + clients, "n");
+        let mut shard = moved(shard);
+        let revision = shard.state_machine.revision();
+        let stored =
+            shard.state_machine.stored_reply(&shard.engine, &first.id.unwrap(), Some("other"));
+        assert_eq!(code(&stored.unwrap().unwrap()), Some(Code::SessionExpired));
+        for (command, refusal) in [
+            (first.clone(), Code::SessionExpired),
+            (identified(1, 900, 900, increment("n")), Code::SessionExpired),
+            (Command::anonymous(outcome.clone()), Code::SessionExpired),
+            (commit_once(2, next.id.unwrap()), Code::AlreadyExists),
+        ] {
+            assert_eq!(code(&shard.run(NOW, by("other", command))), Some(refusal));
+        }
+        assert_eq!(shard.state_machine.revision(), revision);
+        assert_eq!(shard.run(NOW, by("owner", first.clone())), reply);
+        assert_eq!(code(&shard.run(NOW, by("owner", next.clone()))), None);
+        shard.check();
+    }
+}
+
+#[test]
+fn repeat_gets_its_reply_after_an_upgrade_and_changes_of_role() {
+    let mut shard = Replica::new(MachineLimits::default());
+    let write = put(1, 1, "a");
+    let reply = shard.run(NOW, write.clone());
+    shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    for repeat in [by("owner", write.clone()), write.clone(), by("owner", write.clone())] {
+        assert_eq!(shard.run(NOW, repeat), reply);
+        shard.reopen();
+        assert_eq!(code(&shard.run(NOW, by("other", write.clone()))), Some(Code::SessionExpired));
+    }
+}
+
+#[test]
+fn merge_of_two_users_with_one_id_neither_repeats_nor_swaps_a_write() {
+    for clients in [0, 20] {
+        let mut left = new();
+        let mut right = left.split(NOW, &"m".into(), Epoch(2));
+        left.run(NOW, by("first", put(1, 1, "a")));
+        right.run(NOW, by("second", put(1, 2, "z")));
+        add_clients(&mut left, 10..10 + clients, "a");
+        add_clients(&mut right, 10..10 + clients, "z");
+        left.merge(NOW, right, Epoch(3));
+        for command in [by("first", put(1, 2, "a")), by("second", put(1, 2, "z")), put(1, 2, "z")] {
+            assert_eq!(code(&left.run(NOW, command)), Some(Code::SessionExpired));
+        }
+    }
+}
+
+#[test]
+fn other_user_removes_no_intent_or_decision() {
+    let mut shard = new();
+    let commit = commit_once(1, put(2, 1, "n").id.unwrap());
+    let txn = commit.id.unwrap().into();
+    let step = |user, op| by(user, Command::anonymous(Op::Intent(op)));
+    let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() };
+    let part = increment_in_txn("a");
+    let prepare = IntentOp::Prepare { txn, key: "a".into(), anchor, part, guards: Vec::new() };
+    shard.run(NOW, step("owner", prepare));
+    shard.run(NOW, by("owner", commit));
+    for found in shard.state_machine.unsettled() {
+        assert_eq!(shard.state_machine.owner_of_unsettled(&found).as_deref(), Some("owner"));
+    }
+    for (user, stays) in [("other", true), ("owner", false)] {
+        let decision = Decision::Commit;
+        shard
+            .run(NOW, step(user, IntentOp::Resolve { txn, key: "a".into(), decision, time: None }));
+        shard.run(NOW, step(user, IntentOp::Forget { txn, key: "n".into() }));
+        assert_eq!(shard.state_machine.has_intent(txn), stays);
+        assert_eq!(shard.state_machine.has_decision(txn), stays);
+    }
+}
+
+#[test]
+fn query_of_another_user_takes_no_session() {
+    for clients in [0, 20] {
+        let mut shard = new();
+        let query = IntentOp::Outcome { txn: put(1, 1, "n").id.unwrap().into(), key: "n".into() };
+        shard.run(NOW, by("other", Command::anonymous(Op::Intent(query))));
+        add_clients(&mut shard, 10..10 + clients, "n");
+        shard.reopen();
+        assert_eq!(code(&shard.run(NOW, by("owner", put(1, 2, "n")))), None);
+        assert_eq!(code(&shard.run(NOW, by("other", put(1, 3, "n")))), Some(Code::SessionExpired));
+        shard.check();
+    }
 }

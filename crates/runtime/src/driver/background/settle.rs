@@ -17,10 +17,13 @@ const QUEUE_MAX: usize = 1024;
 /// Transactions settled concurrently. One with an unavailable shard holds its slot for seconds.
 const PARALLEL: usize = 256;
 
+/// An abandoned transaction and its owner.
+type Report = (Unsettled, Option<Arc<str>>);
+
 /// Reports of lanes.
 pub(crate) struct Reports {
-    sender: mpsc::Sender<Unsettled>,
-    receiver: Mutex<Option<mpsc::Receiver<Unsettled>>>,
+    sender: mpsc::Sender<Report>,
+    receiver: Mutex<Option<mpsc::Receiver<Report>>>,
 }
 
 impl Reports {
@@ -30,7 +33,7 @@ impl Reports {
     }
 
     /// Enqueues reports, dropping those that do not fit.
-    pub(crate) fn push(&self, found: Vec<Unsettled>) {
+    pub(crate) fn push(&self, found: Vec<Report>) {
         for one in found {
             if self.sender.try_send(one).is_err() {
                 return;
@@ -44,16 +47,16 @@ impl NodeContext {
     pub async fn settle_reported(self: Arc<Self>, client: Client) {
         let queue = lock(&self.unsettled.receiver).take();
         let Some(queue) = queue else { return };
-        let settle = |found| {
+        let settle = |(found, owner)| {
             let client = client.clone();
-            async move { client.settle(found).await }
+            async move { client.settle_as(found, owner).await }
         };
         run(queue, settle).await;
     }
 }
 
 /// Calls `settle` for each report, unless an earlier call for the same one is still running.
-async fn run<F>(mut queue: mpsc::Receiver<Unsettled>, settle: impl Fn(Unsettled) -> F)
+async fn run<F>(mut queue: mpsc::Receiver<Report>, settle: impl Fn(Report) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -67,10 +70,10 @@ where
                 Err(_) => running.clear(),
             },
             found = queue.recv(), if tasks.len() < PARALLEL => {
-                let Some(found) = found else { return };
+                let Some((found, owner)) = found else { return };
                 let id = (found.txn, found.part.clone());
                 if running.insert(id.clone()) {
-                    let settled = settle(found);
+                    let settled = settle((found, owner));
                     spawn_in(&mut tasks, Scope::Isolated, async move {
                         settled.await;
                         id
@@ -97,11 +100,11 @@ mod tests {
         for client in std::iter::repeat_n(1, 2 * PARALLEL).chain([2]) {
             let txn = TxnId { client: ClientId(client), sequence: Sequence(1) };
             let part = PartKey { keyspace: KeyspaceId::DEFAULT, key: "a".into() };
-            reports.try_send(Unsettled { txn, anchor: part.clone(), part }).unwrap();
+            reports.try_send((Unsettled { txn, anchor: part.clone(), part }, None)).unwrap();
         }
         drop(reports);
         let started = RefCell::new(Vec::new());
-        let all = run(queue, |found| {
+        let all = run(queue, |(found, _)| {
             started.borrow_mut().push(found.txn.client.0);
             std::future::pending()
         });

@@ -29,6 +29,11 @@ pub(crate) const PASSWORD: &str = "correct-horse";
 /// `shared/` in the keyspaces `default` and `etcd`; user `guest` has no role.
 pub(crate) async fn enable(cluster: &Cluster) -> Client {
     let root = add_users(cluster).await;
+    enforce(&root).await;
+    root
+}
+
+async fn enforce(root: &Client) {
     eventually("all nodes enforce users", LONG, async || {
         match root.set_auth_mode(AuthMode::On).await {
             Ok(done) if done.pending.is_empty() => Ok(()),
@@ -36,7 +41,6 @@ pub(crate) async fn enable(cluster: &Cluster) -> Client {
         }
     })
     .await;
-    root
 }
 
 /// Adds the users of [`enable`].

@@ -148,3 +148,93 @@ async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
     assert_denied(app.carry_out(&key, forged).await);
     root.carry_out(&key, put_of(in_bucket(300))).await.unwrap();
 }
+
+/// Lets `guest` use the keys of `app`. Returns the client of `root`.
+async fn enable_two_users(cluster: &Cluster) -> Client {
+    let root = add_users(cluster).await;
+    let (start, end) = ("app/".into(), KeyEnd::of_prefix(b"app/"));
+    let permission =
+        Permission { keyspace: "default".into(), start, end, action: Action::ReadWrite };
+    grant_guest(&root, permission).await;
+    enforce(&root).await;
+    root
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_of_a_gateway_share_no_client_id() {
+    let cluster = Cluster::start(1, &[]).await;
+    enable_two_users(&cluster).await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
+    let write = |sequence| request(sequence, [part("", [put("app/k", 0)])]);
+    send(&app, &write(1)).await.unwrap();
+    for sequence in [1, 2] {
+        assert_eq!(send(&guest, &write(sequence)).await.unwrap_err().code, Code::SessionExpired);
+    }
+    assert!(send(&app, &write(1)).await.unwrap().repeated);
+    assert!(!send(&app, &write(2)).await.unwrap().repeated);
+
+    // These writes get their ids from the node.
+    let puts = [&app, &guest].repeat(20).into_iter().map(|it| it.put("app/k"));
+    futures_util::future::try_join_all(puts).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn highest_sequence_is_refused() {
+    let cluster = Cluster::start(1, &[]).await;
+    enable_two_users(&cluster).await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let write = |sequence| request(sequence, [part("", [put("app/k", 0)])]);
+    assert_eq!(send(&app, &write(u64::MAX)).await.unwrap_err().code, Code::InvalidArgument);
+    send(&app, &write(u64::MAX - 1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_leaves_the_transactions_of_other_users_alone() {
+    use atoll_base::{ClientId, KeyspaceId, Sequence};
+    use atoll_state_machine::{Command, CommandId, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
+
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable_two_users(&cluster).await;
+    let keys = root.keyspace("default");
+    let at = |key: &'static str| PartKey { keyspace: KeyspaceId::DEFAULT, key: key.into() };
+    let id = |sequence| CommandId {
+        client: ClientId(7),
+        sequence: Sequence(sequence),
+        first_unacknowledged: Sequence(1),
+        checksum: None,
+    };
+    let run = async |user: &str, id: Option<CommandId>, op: IntentOp| {
+        let mut command = Command { id, op: Op::Intent(op) };
+        command.set_user(Some(user.into()));
+        keys.carry_out(&at("app/k").key, command).await.unwrap();
+    };
+    // The first prepare has the id of the guest's decision, the second that of its next request.
+    for (committed, prepared) in [(1, 1), (2, 3)] {
+        let (anchor, intents, part) = (at("app/guest"), vec![at("app/k")], TxnOp::default());
+        let commit = IntentOp::Commit { anchor, intents, part, guards: Vec::new(), after: None };
+        run("guest", Some(id(committed)), commit).await;
+        let write = TxnStep::Put(PutOp { key: "app/k".into(), ..PutOp::default() });
+        let part = TxnOp { then: vec![write], ..TxnOp::default() };
+        let (txn, key, anchor) = (id(prepared).into(), "app/k".into(), at("app/anchor"));
+        run("app", None, IntentOp::Prepare { txn, key, anchor, part, guards: Vec::new() }).await;
+        let read = async || keys.get("app/k").await.map_err(|it| it.message);
+        assert!(eventually("the intent is resolved", LONG, read).await.is_none());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_name_their_users_share_no_client_id() {
+    use atoll_state_machine::{Command, Op, PutOp};
+
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable_two_users(&cluster).await;
+    let (keys, key) = (root.keyspace("default"), Bytes::from("app/k"));
+    let puts = (0..40).map(|user| {
+        let mut command =
+            Command::anonymous(Op::Put(PutOp { key: key.clone(), ..PutOp::default() }));
+        command.set_user(Some(format!("user-{user}").into()));
+        keys.carry_out(&key, command)
+    });
+    futures_util::future::try_join_all(puts).await.unwrap();
+}
