@@ -27,6 +27,7 @@ mod watch;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_api::UserHash;
 use atoll_base::{Backoff, Code, Epoch, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
@@ -38,7 +39,7 @@ pub use self::watch::{WatchItem, WatchStream};
 use self::slots::{Notice, Slot, Slots};
 use super::ids::random;
 use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
-use super::observer::{Attempt, CallMemory, StageTimes};
+use super::observer::{Attempt, CallMemory, StageTimes, user_with_share};
 use super::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
@@ -275,7 +276,8 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enqueue(&self, request: CallSpec, slot: Slot) -> Result<u64, Failure> {
+    fn enqueue(&self, mut request: CallSpec, slot: Slot) -> Result<u64, Failure> {
+        request.body.replace_reader(|| user_with_share().as_deref().map(UserHash::of));
         let mut state = self.lock();
         if let Status::Down { failure, until } = &state.status {
             if Instant::now() < *until {

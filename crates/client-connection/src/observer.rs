@@ -51,7 +51,7 @@ pub trait Observer: Send + Sync {
         false
     }
 
-    /// The user against whose shares of a shard the commands count.
+    /// The user against whose shares of a shard the commands and paged reads count.
     fn user_with_share(&self) -> Option<Arc<str>> {
         None
     }

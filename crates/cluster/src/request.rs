@@ -6,7 +6,7 @@ use atoll_api::stream_view::{ViewRequest, ViewResponse};
 use atoll_api::{
     Command, Compare, DatedVersion, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership,
     LeaseOwner, ListedLock, LockInfo, PastRevisions, RangePage, RangeQuery, Reply, ShardHistory,
-    ValidTokens,
+    UserHash, ValidTokens,
 };
 use atoll_base::{
     Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time, Timestamp,
@@ -75,6 +75,8 @@ pub enum RequestBody {
         query: RangeQuery,
         /// The consistency level.
         consistency: Consistency,
+        /// The reader, if that user has a share of the paged reads. Only a node may name one.
+        user: Option<UserHash>,
     },
     /// As `Range`, with expiry times. If no key of the page has one, the response is a `Range`.
     ExpiringRange {
@@ -82,6 +84,8 @@ pub enum RequestBody {
         query: RangeQuery,
         /// The consistency level.
         consistency: Consistency,
+        /// The reader, if that user has a share of the paged reads. Only a node may name one.
+        user: Option<UserHash>,
     },
     /// Starts a watch. All its responses carry this request's id.
     Watch(WatchSpec),
@@ -236,6 +240,22 @@ pub const WRITES_DELAYED_SHORT: Duration = Duration::from_millis(200);
 pub const WRITES_DELAYED_MAX: Duration = Duration::from_secs(2);
 
 impl RequestBody {
+    /// The user of a read that may take several pages.
+    #[must_use]
+    pub fn reader(&self) -> Option<UserHash> {
+        match self {
+            Self::Range { user, .. } | Self::ExpiringRange { user, .. } => *user,
+            _ => None,
+        }
+    }
+
+    /// Replaces the user of such a read. Other requests stay as they are.
+    pub fn replace_reader(&mut self, reader: impl FnOnce() -> Option<UserHash>) {
+        if let Self::Range { user, .. } | Self::ExpiringRange { user, .. } = self {
+            *user = reader();
+        }
+    }
+
     /// Whether it stores an expiry time, which needs format 3.
     #[must_use]
     pub fn has_expiry(&self) -> bool {

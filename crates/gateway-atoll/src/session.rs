@@ -274,7 +274,8 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
 /// Serves a client's first read of the catalog from this node's view, since all replicas of shard 1
 /// may be in regions that can't be reached (REGION-4).
 fn read_view(catalog: &Catalog, body: &RequestBody) -> Option<ResponseBody> {
-    let RequestBody::Range { query, consistency: Consistency::Stale { max: None } } = body else {
+    let RequestBody::Range { query, consistency: Consistency::Stale { max: None }, .. } = body
+    else {
         return None;
     };
     let page = catalog.balance().regions().next().and_then(|_| catalog.page(query))?;

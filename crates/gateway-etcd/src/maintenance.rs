@@ -104,7 +104,7 @@ impl CallContext {
     ) -> Result<Option<(RangePage, Expiries)>, Status> {
         let Some(query) = rest.take() else { return Ok(None) };
         let consistency = Consistency::Stale { max: None };
-        let body = RequestBody::ExpiringRange { query: query.clone(), consistency };
+        let body = RequestBody::ExpiringRange { query: query.clone(), consistency, user: None };
         let answer = self.ask_replica(body).await.map_err(|f| refused(&f))?;
         let Ok((mut page, times, _)) = answer.into_page() else {
             return Err(refusal::unexpected("a range"));

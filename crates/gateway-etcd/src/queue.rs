@@ -63,7 +63,7 @@ impl CallContext {
         let mut all: Vec<KeyValue> = Vec::new();
         loop {
             let consistency = Consistency::Linearizable;
-            let body = RequestBody::Range { query: query.clone(), consistency };
+            let body = RequestBody::Range { query: query.clone(), consistency, user: None };
             let answer = self.ask(body).await.map_err(|f| refused(&f))?;
             let ResponseBody::Range { page, .. } = answer else {
                 return Err(unexpected("a range"));

@@ -404,7 +404,7 @@ pub(super) async fn ask(
     query: RangeQuery,
     consistency: Consistency,
 ) -> Result<(Revision, RangePage), Failure> {
-    match call.ask(RequestBody::Range { query, consistency }).await? {
+    match call.ask(RequestBody::Range { query, consistency, user: None }).await? {
         ResponseBody::Range { page, newest, .. } => Ok((newest, page)),
         other => Err(unexpected("a range", &other)),
     }

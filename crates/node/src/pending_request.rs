@@ -2,18 +2,26 @@
 
 use atoll_base::{Code, Epoch, Failure, NodeId, Time};
 use atoll_cluster::{CallerId, Descriptor, ResponseBody, ShardRequest, ShardResponse};
+use atoll_state_machine::UserHash;
 
-/// The response address and deadline of an admitted request.
+/// The response address, user and deadline of an admitted request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingRequest {
     pub(crate) origin: CallerId,
+    /// Known only for the read of a range.
+    pub(crate) user: Option<UserHash>,
     pub(crate) id: u64,
     pub(crate) deadline: Time,
 }
 
 impl PendingRequest {
     pub(crate) fn of(request: &ShardRequest) -> Self {
-        Self { origin: request.origin, id: request.id, deadline: request.deadline }
+        Self {
+            origin: request.origin,
+            user: request.body.reader(),
+            id: request.id,
+            deadline: request.deadline,
+        }
     }
 
     pub(crate) fn answer(self, body: Result<ResponseBody, Failure>) -> ShardResponse {

@@ -58,7 +58,7 @@ impl Keyspace {
         let (key, ReadOptions { at, consistency }) = (key.into(), options);
         let query = RangeQuery { at, ..RangeQuery::new(key.clone(), KeyEnd::Single) };
         let dest = Where::Key { keyspace: self.target(), key: &key };
-        let body = RequestBody::ExpiringRange { query, consistency };
+        let body = RequestBody::ExpiringRange { query, consistency, user: None };
         let (shard, response) = self.send(dest, body, self.deadline()).await?;
         let (mut page, stored, staleness) =
             response.into_page().map_err(|other| unexpected("a get", &other))?;

@@ -412,8 +412,8 @@ impl Scan {
 
     pub(crate) fn request(&self, query: RangeQuery, consistency: Consistency) -> RequestBody {
         match self.expiry {
-            Some(_) => RequestBody::ExpiringRange { query, consistency },
-            None => RequestBody::Range { query, consistency },
+            Some(_) => RequestBody::ExpiringRange { query, consistency, user: None },
+            None => RequestBody::Range { query, consistency, user: None },
         }
     }
 

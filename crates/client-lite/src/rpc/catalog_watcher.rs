@@ -244,7 +244,7 @@ impl CatalogWatcher {
         query: RangeQuery,
         consistency: Consistency,
     ) -> Result<RangePage, Failure> {
-        let body = RequestBody::Range { query, consistency };
+        let body = RequestBody::Range { query, consistency, user: None };
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
         let response =

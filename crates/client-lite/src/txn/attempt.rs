@@ -183,8 +183,11 @@ impl Inner {
                 read.next_query(|keyspace, key| map.find_strict(keyspace, key))?
             };
             let Some((key, query)) = next else { return Ok(read) };
-            let body =
-                RequestBody::Range { query: query.clone(), consistency: Consistency::Linearizable };
+            let body = RequestBody::Range {
+                query: query.clone(),
+                consistency: Consistency::Linearizable,
+                user: None,
+            };
             match self.read_in_one(&key, body, &mut call, deadline).await? {
                 Some(ResponseBody::Range { page, .. }) => read.on_page(query, page)?,
                 Some(other) => return Err(unexpected("a read", &other)),

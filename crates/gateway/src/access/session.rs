@@ -11,7 +11,7 @@ use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Ri
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
 use atoll_runtime::diagnostics::{Requester, Role};
-use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
+use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep, UserHash};
 use bytes::Bytes;
 
 use super::Stage;
@@ -123,11 +123,14 @@ impl SessionAccess {
         Ok(Verdict::Allowed)
     }
 
-    /// Makes the caller the owner of all that its command stores. Only a node may name another.
+    /// Makes the caller the owner of all that its request stores. Only a node may name another.
     pub fn set_owner(&self, request: &mut ShardRequest) {
-        if let (RequestBody::Command(command), Ok(caller)) = (&mut request.body, &self.caller)
-            && caller.rights.level() != Level::Node
-        {
+        let Ok(caller) = &self.caller else { return };
+        if caller.rights.level() == Level::Node {
+            return;
+        }
+        request.body.replace_reader(|| caller.requester.user_with_share().map(UserHash::of));
+        if let RequestBody::Command(command) = &mut request.body {
             command.op.take_user();
             command.op.replace_owner(|| self.login.owner_of(caller));
             // The command may be forwarded to an older build.

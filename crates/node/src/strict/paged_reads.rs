@@ -12,19 +12,21 @@ use std::time::Duration;
 use atoll_base::ordkey::{Direction, successor};
 use atoll_base::{Failure, Revision, Time};
 use atoll_cluster::CallerId;
-use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery, StateMachine};
+use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery, StateMachine, UserHash};
 use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
 
+use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
 /// How long a reader may take to ask for the next page.
 const NEXT_PAGE_WITHIN: Duration = Duration::from_secs(10);
-/// Beyond this number, the caller with the most reads loses one.
+/// Beyond this number, the user with the most reads loses one.
 const READS_MAX: usize = 64;
 
 struct PagedRead {
     origin: CallerId,
+    user: Option<UserHash>,
     revision: Revision,
     direction: Direction,
     /// Where the next page begins or, in descending order, ends.
@@ -41,13 +43,13 @@ impl PagedReads {
     /// Reads a page. Returns the visited bytes too.
     pub(crate) fn read(
         &mut self,
-        origin: CallerId,
+        PendingRequest { origin, user, .. }: PendingRequest,
         state_machine: &StateMachine,
         query: &RangeQuery,
         turn: &TurnContext,
     ) -> (Result<(RangePage, Expiries), Failure>, u64) {
         let continues = |it: &PagedRead| {
-            (query.at, query.direction) == (Some(it.revision), it.direction)
+            (user, query.at, query.direction) == (it.user, Some(it.revision), it.direction)
                 && match it.direction {
                     Direction::Forward => query.start == it.next,
                     Direction::Backward => query.end == KeyEnd::Until(successor(&it.next)),
@@ -67,18 +69,24 @@ impl PagedReads {
             }
             let (next, until) = (Bytes::copy_from_slice(next), turn.now.after(NEXT_PAGE_WITHIN));
             let (revision, direction) = (page.revision, query.direction);
-            self.0.push_back(PagedRead { origin, revision, direction, next, until, view });
+            self.0.push_back(PagedRead { origin, user, revision, direction, next, until, view });
         }
         (found, visited)
     }
 
-    /// Forgets the oldest read of the caller that has the most; if possible, one that needs no view.
+    /// Forgets the oldest read of the user that has the most, on that user's connection that has the
+    /// most; if possible, one that needs no view. Callers without a share count as one user.
     fn forget_one(&mut self) {
-        let mut counts = BTreeMap::<CallerId, usize>::new();
+        let mut of_user = BTreeMap::<_, usize>::new();
+        let mut of_connection = BTreeMap::<_, usize>::new();
         for read in &self.0 {
-            *counts.entry(read.origin).or_default() += 1;
+            *of_user.entry(read.user).or_default() += 1;
+            *of_connection.entry((read.user, read.origin)).or_default() += 1;
         }
-        let rank = |read: &PagedRead| (Reverse(counts[&read.origin]), read.view.is_some());
+        let rank = |read: &PagedRead| {
+            let counts = (of_user[&read.user], of_connection[&(read.user, read.origin)]);
+            (Reverse(counts), read.view.is_some())
+        };
         if let Some(place) = (0..self.0.len()).min_by_key(|place| rank(&self.0[*place])) {
             self.0.remove(place);
         }
@@ -123,6 +131,7 @@ mod tests {
     fn caller_with_the_most_reads_loses_its_oldest() {
         let read = |(origin, revision)| PagedRead {
             origin: CallerId(origin),
+            user: None,
             revision: Revision(revision),
             direction: Direction::Forward,
             next: Bytes::new(),

@@ -431,11 +431,11 @@ impl Reads {
                 (found.map(|kv| ResponseBody::Get { kv, revision, staleness }), visited)
             }
             ReadOp::Range(query) => {
-                let (found, visited) = self.paged.read(caller.origin, state_machine, &query, turn);
+                let (found, visited) = self.paged.read(caller, state_machine, &query, turn);
                 (found.map(|(page, _)| ResponseBody::Range { page, newest, staleness }), visited)
             }
             ReadOp::ExpiringRange(query) => {
-                let (found, visited) = self.paged.read(caller.origin, state_machine, &query, turn);
+                let (found, visited) = self.paged.read(caller, state_machine, &query, turn);
                 let response = |(page, expiries): (_, Expiries)| match expiries.is_empty() {
                     true => ResponseBody::Range { page, newest, staleness },
                     false => ResponseBody::ExpiringRange { page, expiries, staleness },

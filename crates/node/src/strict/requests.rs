@@ -126,10 +126,10 @@ impl Replica {
             RequestBody::Get { key, at, consistency } => {
                 self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
             }
-            RequestBody::Range { query, consistency } => {
+            RequestBody::Range { query, consistency, .. } => {
                 self.start_read(caller, ReadOp::Range(query), consistency, turn);
             }
-            RequestBody::ExpiringRange { query, consistency } => {
+            RequestBody::ExpiringRange { query, consistency, .. } => {
                 self.start_read(caller, ReadOp::ExpiringRange(query), consistency, turn);
             }
             RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),

@@ -28,7 +28,11 @@ fn keep_for_seconds(cluster: &mut Cluster, seconds: u32) {
 }
 
 fn page(cluster: &mut Cluster, query: &RangeQuery) -> Result<RangePage, Failure> {
-    let body = RequestBody::Range { query: query.clone(), consistency: Consistency::Linearizable };
+    let body = RequestBody::Range {
+        query: query.clone(),
+        consistency: Consistency::Linearizable,
+        user: None,
+    };
     Ok(cluster.ask_leader(DATA, &body)?.into_page().expect("a page").0)
 }
 

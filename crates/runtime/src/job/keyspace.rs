@@ -49,7 +49,11 @@ impl ShardLines {
             let (at, limit, bytes_max) = (Some(revision), Some(PAGE_KEYS), Some(PAGE_BYTES));
             let query = RangeQuery { at, limit, bytes_max, ..RangeQuery::new(start.clone(), end) };
             // A revision is the same on all replicas; one that has not reached it refuses.
-            let body = RequestBody::Range { query, consistency: Consistency::Stale { max: None } };
+            let body = RequestBody::Range {
+                query,
+                consistency: Consistency::Stale { max: None },
+                user: None,
+            };
             let response = self.keyspace.client().ask_node(node, shard, body, LOCAL_TIMEOUT).await;
             if let Ok(ResponseBody::Range { page, .. }) = response {
                 return Ok((page.kvs, page.more));

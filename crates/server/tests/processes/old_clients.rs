@@ -29,7 +29,8 @@ async fn start() -> (Cluster, Client, Channel) {
 /// Sends one call to the keyspace's first shard, as a library of format 1 does.
 async fn old_call(client: &Client, channel: &Channel, keyspace: &str, body: Request) -> Response {
     let shard = client.describe_keyspace(keyspace).await.expect("it exists").shards[0].shard.0;
-    let call = pb::Call { id: 1, shard, epoch: 0, timeout_ms: 30_000, body: Some(body) };
+    let call =
+        pb::Call { id: 1, shard, epoch: 0, timeout_ms: 30_000, user: None, body: Some(body) };
     let frame = pb::ClientFrame { calls: vec![call.encode_to_vec().into()] };
     let opened = SessionClient::new(channel.clone()).open(tokio_stream::once(frame)).await;
     let frame = opened.expect("a session").into_inner().message().await.expect("no error");

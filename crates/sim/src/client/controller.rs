@@ -128,7 +128,7 @@ impl Controller {
         let mut query = RangeQuery::new(from, KeyEnd::ToEnd);
         query.at = (!query.start.is_empty()).then(|| catalog.revision());
         query.limit = self.rng.chance(1, 4).then(|| self.rng.range(3, 40));
-        let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+        let body = RequestBody::Range { query, consistency: Consistency::Linearizable, user: None };
         let call = RetryingCall::new(ShardId::SYSTEM, body, CATALOG_TIMEOUT);
         self.requests.start_call(0, Job::Read(catalog), call, ctx);
     }
@@ -329,7 +329,11 @@ impl Controller {
             if let Action::Split { shard, at: SplitAt::Rank(rank) } = action {
                 let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
                 query.limit = Some(rank + 1);
-                let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+                let body = RequestBody::Range {
+                    query,
+                    consistency: Consistency::Linearizable,
+                    user: None,
+                };
                 self.send(id, None, RetryingCall::new(shard.shard, body, TIMEOUT));
             }
             self.advance(id, ctx);

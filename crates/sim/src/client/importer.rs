@@ -184,7 +184,7 @@ impl Importer {
         let end = KeyEnd::Until(encode_key(shard, KeyNumber(LISTED)));
         let mut query = RangeQuery::new(start, end);
         (query.at, query.limit) = (revision, Some(PAGE));
-        let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+        let body = RequestBody::Range { query, consistency: Consistency::Linearizable, user: None };
         self.requests.start_call(
             slot,
             Job::Audit(found),

@@ -150,7 +150,7 @@ pub(crate) fn page(
     let mut query = RangeQuery::new(start, end);
     query.at = at;
     query.limit = Some(limit);
-    RequestBody::Range { query, consistency: Consistency::Linearizable }
+    RequestBody::Range { query, consistency: Consistency::Linearizable, user: None }
 }
 
 /// Creates all accounts atomically, unless they exist.

@@ -93,7 +93,7 @@ impl Load {
     }
 
     fn read(&mut self, shard: ShardId, query: RangeQuery, ctx: &mut ClientContext<'_>) {
-        let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+        let body = RequestBody::Range { query, consistency: Consistency::Linearizable, user: None };
         self.attempt(Call { shard, body, began: ctx.fabric.now(), sent_to: None }, ctx);
     }
 

@@ -152,7 +152,10 @@ impl RangeUser {
             Task::ReadExpiring => {
                 let query = RangeQuery::new(self.expiring_key(), KeyEnd::Single);
                 let consistency = Consistency::Linearizable;
-                return (self.expiring_key(), RequestBody::ExpiringRange { query, consistency });
+                return (
+                    self.expiring_key(),
+                    RequestBody::ExpiringRange { query, consistency, user: None },
+                );
             }
             Task::PutExpiring(expiry) => {
                 at = self.expiring_key();

@@ -103,7 +103,10 @@ impl TimeUser {
         if let Some(key) = self.unread.take().or(self.rng.chance(1, 4).then_some(key)) {
             let query = RangeQuery::new(self.key(key), KeyEnd::Single);
             let consistency = Consistency::Linearizable;
-            return (Job::Get { key }, RequestBody::ExpiringRange { query, consistency });
+            return (
+                Job::Get { key },
+                RequestBody::ExpiringRange { query, consistency, user: None },
+            );
         }
         let value = encode_value(ctx.record.next_value(), 0, 0);
         let put = PutOp { key: self.key(key), value, ..PutOp::default() };

@@ -368,7 +368,7 @@ impl Trader {
             let start = group.key(KeyNumber(TRADED_FROM));
             let end = KeyEnd::Until(group.key(KeyNumber(TRADED_FROM + ACCOUNTS)));
             let query = RangeQuery { at: Some(revision), ..RangeQuery::new(start, end) };
-            RequestBody::Range { query, consistency: Consistency::Linearizable }
+            RequestBody::Range { query, consistency: Consistency::Linearizable, user: None }
         };
         let questions = self.groups.iter().zip(revisions).map(read).enumerate().collect();
         self.coordinators[at].work = Some(Work::Read(Vec::new()));

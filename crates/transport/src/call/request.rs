@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::{
-    Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op, Proposer,
+    Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op, Proposer, UserHash,
 };
 use atoll_base::{
     Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Term, Time,
@@ -53,13 +53,15 @@ pub fn decode_call(call: pb::Call, origin: CallerId, now: Time) -> Result<ShardR
     let body = call
         .body
         .ok_or_else(|| malformed(format!("call {} has a missing or unknown body", call.id)))?;
+    let mut body = decode_body(body)?;
+    body.replace_reader(|| call.user.map(UserHash));
     Ok(ShardRequest {
         origin,
         id: call.id,
         shard: ShardId(call.shard),
         epoch: Epoch(call.epoch),
         deadline: now.after(timeout),
-        body: decode_body(body)?,
+        body,
     })
 }
 
@@ -158,8 +160,10 @@ fn decode_get(get: pb::GetRequest) -> Result<RequestBody, Failure> {
 
 fn decode_range_body(range: pb::RangeRequest) -> Result<RequestBody, Failure> {
     Ok(match (range.with_expiry, decode_range(range)?) {
-        (true, (query, consistency)) => RequestBody::ExpiringRange { query, consistency },
-        (false, (query, consistency)) => RequestBody::Range { query, consistency },
+        (true, (query, consistency)) => {
+            RequestBody::ExpiringRange { query, consistency, user: None }
+        }
+        (false, (query, consistency)) => RequestBody::Range { query, consistency, user: None },
     })
 }
 
@@ -215,6 +219,7 @@ pub fn encode_call(request: ShardRequest, now: Time) -> Result<pb::Call, Failure
     }
     Ok(pb::Call {
         id: request.id,
+        user: request.body.reader().map(|it| it.0),
         shard: request.shard.0,
         epoch: request.epoch.0,
         timeout_ms: u32::try_from(millis(left.min(TIMEOUT_MAX))).unwrap_or(u32::MAX),
@@ -238,8 +243,10 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
                 with_expiry: false,
             })
         }
-        RequestBody::Range { query, consistency } => Body::Range(encode_range(query, consistency)),
-        RequestBody::ExpiringRange { query, consistency } => {
+        RequestBody::Range { query, consistency, .. } => {
+            Body::Range(encode_range(query, consistency))
+        }
+        RequestBody::ExpiringRange { query, consistency, .. } => {
             Body::Range(pb::RangeRequest { with_expiry: true, ..encode_range(query, consistency) })
         }
         RequestBody::Watch(spec) => Body::Watch(encode_watch(spec)),

@@ -86,12 +86,17 @@ fn bodies() -> Vec<RequestBody> {
             at: Some(Revision(3)),
             consistency: Consistency::Stale { max: Some(Duration::from_millis(20)) },
         },
-        RequestBody::Range { query: query(), consistency: Consistency::Linearizable },
-        RequestBody::Range { query: query(), consistency: Consistency::Stale { max: None } },
+        RequestBody::Range { query: query(), consistency: Consistency::Linearizable, user: None },
+        RequestBody::Range {
+            query: query(),
+            consistency: Consistency::Stale { max: None },
+            user: None,
+        },
         // A follower's linearizable read must not become one with a small bound.
         RequestBody::Range {
             query: query(),
             consistency: Consistency::Stale { max: Some(Duration::ZERO) },
+            user: None,
         },
         RequestBody::Watch(WatchSpec {
             start: "a".into(),

@@ -8,6 +8,7 @@ mod leases;
 mod library;
 mod lists;
 pub(crate) mod nats;
+mod paged_reads;
 mod publishers;
 mod subjects;
 mod teams;

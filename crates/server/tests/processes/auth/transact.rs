@@ -150,7 +150,7 @@ async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
 }
 
 /// Lets `guest` use the keys of `app`. Returns the client of `root`.
-async fn enable_two_users(cluster: &Cluster) -> Client {
+pub(super) async fn enable_two_users(cluster: &Cluster) -> Client {
     let root = add_users(cluster).await;
     let (start, end) = ("app/".into(), KeyEnd::of_prefix(b"app/"));
     let permission =
