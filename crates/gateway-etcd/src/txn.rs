@@ -46,7 +46,7 @@ impl Outline {
             (Step::Txn(inner), TxnResult::Txn { succeeded, results }) => {
                 inner.oldest_read(*succeeded, results)
             }
-            _ => None,
+            (Step::Put | Step::Delete | Step::Txn(_), _) => None,
         });
         read.min()
     }
@@ -198,7 +198,9 @@ fn encode_side(
                     ..encode_side(inner, succeeded, results, seen)?
                 })
             }
-            _ => return Err(atoll_gateway::etcd::refusal::unexpected("a step of a transaction")),
+            (Step::Put | Step::Delete | Step::Range(_) | Step::Txn(_), _) => {
+                return Err(atoll_gateway::etcd::refusal::unexpected("a step of a transaction"));
+            }
         };
         responses.push(pb::ResponseOp { response: Some(response) });
     }

@@ -1,7 +1,7 @@
 //! Puts the results of all parts in the order of the steps, and joins those of a range that reaches
 //! over several shards.
 
-use atoll_api::{RangePage, RangeQuery, TxnResult, TxnStep};
+use atoll_api::{RangePage, RangeQuery, StepTarget, TxnResult};
 
 use super::Part;
 
@@ -14,19 +14,26 @@ pub(super) fn merge(parts: &[Part], results: Vec<Vec<TxnResult>>) -> Vec<TxnResu
     pieces.sort_by_key(|((place, _), _)| **place);
     let mut merged = Vec::new();
     for (((number, _), step), result) in pieces {
-        match (merged.get_mut(*number), step, result) {
-            (Some(TxnResult::Range(page)), TxnStep::Range(query), TxnResult::Range(next)) => {
-                extend(page, next, query)
+        let Some(earlier) = merged.get_mut(*number) else {
+            merged.push(result);
+            continue;
+        };
+        match step.describe().target {
+            StepTarget::Range(query) => {
+                if let (TxnResult::Range(page), TxnResult::Range(next)) = (earlier, result) {
+                    extend(page, next, query);
+                }
             }
-            (
-                Some(TxnResult::Delete { deleted, previous }),
-                _,
-                TxnResult::Delete { deleted: count, previous: pairs },
-            ) => {
-                *deleted += count;
-                previous.extend(pairs);
+            StepTarget::Delete(_) => {
+                if let TxnResult::Delete { deleted, previous } = earlier
+                    && let TxnResult::Delete { deleted: count, previous: pairs } = result
+                {
+                    *deleted += count;
+                    previous.extend(pairs);
+                }
             }
-            (_, _, result) => merged.push(result),
+            // These steps have only one piece.
+            StepTarget::Set(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => {}
         }
     }
     merged
