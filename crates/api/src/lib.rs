@@ -43,6 +43,7 @@ mod message;
 pub mod message_ttl;
 mod owner;
 mod past;
+mod place;
 mod pull_codec;
 pub mod pull_load;
 pub mod pull_op;
@@ -83,6 +84,7 @@ pub use lock_op::{
 pub use mark_op::{MarkOp, Swept, ValidTokens};
 pub use owner::{LeaseOwner, OwnedGrant, OwnedOp, Owner, UserHash};
 pub use past::{CLOCK_SKEW_MAX_MS, DatedVersion, PastRevisions};
+pub use place::{Place, Refused};
 pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
 pub use record::{KeyValue, Record};
 pub use reply::{CommitRecord, IntentReply, Reply, TxnResult};

@@ -6,15 +6,13 @@
 //!
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first field may contain spaces.
-//! Refusals with several such fields are not parsed: [`is_about_step`] and [`is_about_guard`] compare
-//! them with the text that a given part of a request would get, and [`cause`] looks for their code
-//! and their fixed words.
+//! Refusals with several such fields are not parsed: [`cause`] looks for their fixed words.
 
 use std::fmt;
 
 use atoll_base::{Code, Failure, Happened};
 
-use crate::{DeliveryId, Guard, StreamStep, TxnStep};
+use crate::{DeliveryId, Guard};
 
 /// The text before a transaction's ticket, at the end of a failure's text.
 const TICKET_MARKER: &str = "; outcome unknown, ticket ";
@@ -240,51 +238,6 @@ pub fn cause(failure: &Failure) -> Option<&'static str> {
         (None, Code::Overloaded) if has("stream ", " is full: ") => "stream_full",
         _ => return None,
     })
-}
-
-/// Whether the failure is the refusal of this guard.
-#[must_use]
-pub fn is_about_guard(failure: &Failure, guard: &Guard) -> bool {
-    failure.code == Code::PreconditionFailed && failure.message.starts_with(&guard_heading(guard))
-}
-
-/// Whether a shard would refuse this step with this failure. A step on a partitioned stream must
-/// name its partition.
-#[must_use]
-pub fn is_about_step(failure: &Failure, step: &TxnStep) -> bool {
-    let starts_with = |start: String| failure.message.starts_with(&start);
-    match step {
-        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => match Refusal::of(failure) {
-            Some(Refusal::KeyNotFound) => put.ignore_value || put.ignore_lease,
-            Some(Refusal::LeaseNotFound { lease }) => put.lease.is_some_and(|it| it.0 == lease),
-            _ => {
-                starts_with(format!("key has {} bytes", put.key.len()))
-                    || starts_with(format!("value has {} bytes", put.value.len()))
-            }
-        },
-        TxnStep::Increment(increment) => match Refusal::of(failure) {
-            Some(
-                Refusal::OutOfBounds { key, .. }
-                | Refusal::Overflow { key, .. }
-                | Refusal::NotANumber { key },
-            ) => key == increment.shown_key(),
-            _ => starts_with(format!("key has {} bytes", increment.key.len())),
-        },
-        TxnStep::Stream(step) => {
-            let stream = step.stream().escape_ascii();
-            let is_own = match step {
-                StreamStep::Publish { message, .. } => {
-                    starts_with(format!("stream {stream} is "))
-                        || starts_with(format!("message has {} bytes", message.cost()))
-                }
-                StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
-                    failure.message == message_lost(delivery).message
-                }
-            };
-            is_own || failure.message == format!("stream {stream} not found")
-        }
-        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Txn(_) => false,
-    }
 }
 
 /// Appends the ticket of a transaction whose outcome is unknown, instead of any other ticket.

@@ -96,6 +96,8 @@ pub enum Reply {
     Done,
     /// A refusal.
     Failed(Failure),
+    /// The refusal of one guard or step. Before format 6 it is stored without its place.
+    FailedAt(Failure, crate::Place),
 }
 
 impl Reply {
@@ -162,7 +164,8 @@ impl Reply {
             | Self::Pull(_)
             | Self::Swept(_)
             | Self::Done
-            | Self::Failed(_) => None,
+            | Self::Failed(_)
+            | Self::FailedAt(..) => None,
         }
     }
 }

@@ -30,6 +30,7 @@ const COMPACT: u8 = 6;
 const SESSIONS_EXPIRED: u8 = 7;
 const FAILED: u8 = 8;
 const RANGE: u8 = 9;
+const FAILED_AT: u8 = 10;
 const COMMITTED_ONCE: u8 = 53;
 const SPLIT: u8 = 56;
 const INCREMENTED: u8 = 74;
@@ -72,6 +73,7 @@ impl Reply {
             Self::Swept(swept) => swept.encode(w.u8(SWEPT)),
             Self::Done => drop(w.u8(DONE)),
             Self::Failed(failure) => encode_failure(failure, w.u8(FAILED)),
+            Self::FailedAt(it, place) => encode_failure(it, w.u8(FAILED_AT).varint(place.encode())),
         }
     }
 
@@ -110,6 +112,10 @@ impl Reply {
             SWEPT => Self::Swept(Swept::decode(r)?),
             DONE => Self::Done,
             FAILED => Self::Failed(decode_failure(r)?),
+            FAILED_AT => {
+                let place = crate::Place::decode(r.varint("failure place")?);
+                Self::FailedAt(decode_failure(r)?, place)
+            }
             REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED => {
                 Self::Lease(LeaseReply::decode(tag, r)?)
             }

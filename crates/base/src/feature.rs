@@ -315,6 +315,8 @@ features! {
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",
+        /// A stored refusal names the guard or step that was refused.
+        RefusalPlaces = "places of refusals",
     }
 }
 

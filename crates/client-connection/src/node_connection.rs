@@ -139,10 +139,12 @@ impl NodeConnection {
     ///
     /// Cancel safe: other calls are unaffected, but the outcome of this one is unknown.
     pub async fn call(&self, request: CallSpec) -> Result<ResponseBody, Failure> {
-        self.call_leader(request, || Box::pin(std::future::pending())).await
+        let response = self.call_leader(request, || Box::pin(std::future::pending())).await;
+        ResponseBody::split_place(response).0
     }
 
     /// As `call`. If the response is slow, the call also ends when `new_leader` names a node.
+    /// A refusal keeps its place, as in [`ResponseBody::join_place`].
     pub async fn call_leader<'a>(
         &self,
         request: CallSpec,
@@ -156,7 +158,8 @@ impl NodeConnection {
             }
             Err(failure) => (Err(failure), StageTimes::default()),
         };
-        attempt.end(response, stages)
+        let (response, place) = ResponseBody::split_place(response);
+        ResponseBody::join_place(attempt.end(response, stages), place)
     }
 
     /// Returns the last notice of a call.

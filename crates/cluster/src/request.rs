@@ -5,8 +5,8 @@ use std::time::Duration;
 use atoll_api::stream_view::{ViewRequest, ViewResponse};
 use atoll_api::{
     Command, Compare, DatedVersion, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership,
-    LeaseOwner, ListedLock, LockInfo, PastRevisions, RangePage, RangeQuery, Reply, ShardHistory,
-    UserHash, ValidTokens,
+    LeaseOwner, ListedLock, LockInfo, PastRevisions, Place, RangePage, RangeQuery, Reply,
+    ShardHistory, UserHash, ValidTokens,
 };
 use atoll_base::{
     Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time, Timestamp,
@@ -342,12 +342,14 @@ pub struct ShardResponse {
     pub id: u64,
     /// The result.
     pub body: Result<ResponseBody, Failure>,
+    /// The guard or step that a failure is about.
+    pub place: Option<Place>,
 }
 
 /// The kinds of responses; each belongs to the request of the same name.
 #[derive(Clone, Debug)]
 pub enum ResponseBody {
-    /// A command was applied (a `Reply::Failed` becomes a failure before it gets here).
+    /// A command was applied (a refusal gets here only through [`Self::join_place`]).
     Command(Reply),
     /// One key, as of `revision`.
     Get {
@@ -457,6 +459,26 @@ pub enum ResponseBody {
 }
 
 impl ResponseBody {
+    /// Makes one result of a failure and its place, for its way through a client.
+    pub fn join_place(
+        result: Result<Self, Failure>,
+        place: Option<Place>,
+    ) -> Result<Self, Failure> {
+        match (result, place) {
+            (Err(failure), Some(place)) => Ok(Self::Command(Reply::FailedAt(failure, place))),
+            (result, _) => result,
+        }
+    }
+
+    /// Turns a reply that is a refusal into a failure and its place.
+    pub fn split_place(result: Result<Self, Failure>) -> (Result<Self, Failure>, Option<Place>) {
+        match result {
+            Ok(Self::Command(Reply::FailedAt(failure, place))) => (Err(failure), Some(place)),
+            Ok(Self::Command(Reply::Failed(failure))) => (Err(failure), None),
+            result => (result, None),
+        }
+    }
+
     /// The page, expiry times and staleness in the response to either kind of range request.
     ///
     /// # Errors

@@ -130,16 +130,7 @@ pub(super) async fn execute(
     id: Option<CommandId>,
     op: Op,
 ) -> Result<Body, Status> {
-    try_execute(keyspace, key, id, op).await.map_err(refused)
-}
-
-async fn try_execute(
-    keyspace: &Keyspace,
-    key: Bytes,
-    id: Option<CommandId>,
-    op: Op,
-) -> Result<Body, Failure> {
-    apply(keyspace, key, id, op).await.and_then(encode_reply)
+    apply(keyspace, key, id, op).await.and_then(encode_reply).map_err(refused)
 }
 
 async fn apply(
@@ -156,11 +147,6 @@ async fn apply(
         (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
         (None, Op::Increment(op)) => keyspace.send_increment(op.increment).await,
         (None, Op::Delete(op)) => delete(keyspace, op).await,
-        (None, Op::Txn(op)) => keyspace.transact_op(op).await.map(|done| Reply::Txn {
-            revision: done.revision,
-            succeeded: done.succeeded,
-            results: done.results,
-        }),
         (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
         (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
         (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Increment(_) | Op::Delete(_))
@@ -417,9 +403,8 @@ impl kv_server::Kv for Services {
             keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
         let id = self.id_for(wire.id.take(), &wire);
-        let guards =
-            guards_of(&keyspace, std::mem::take(&mut wire.guards)).await.map_err(refused)?;
-        let keyspace = guards.iter().cloned().fold(keyspace, Keyspace::guarded_by);
+        let guard_count = wire.guards.len();
+        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
         if id.is_some() && op.has_stream_steps() {
@@ -431,24 +416,14 @@ impl kv_server::Kv for Services {
             self.old_clients.on_single_shard_call(&keyspace);
         }
         // A transaction without keys has no shard that could record its id.
-        let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
-        match try_execute(&keyspace, key, id, Op::Txn(op.clone())).await {
-            Ok(Body::Txn(mut done)) => {
-                shorten_results(&mut done);
-                Ok(Response::new(done))
-            }
-            Ok(_) => Err(mismatch()),
-            Err(failure) => {
-                let catalog = self.client.catalog();
-                let part = catalog.keyspace(keyspace.name()).map(|at| Part {
-                    field: String::new(),
-                    keyspace: at.record.id,
-                    guards,
-                    txn: op,
-                });
-                Err(refused_txn(&failure, part.as_slice(), &catalog))
-            }
-        }
+        let reply = keyspace.carry_out_txn(op.clone(), id.zip(first_key(&op))).await;
+        let part = Part { prefix: String::new(), guard_count, txn: op };
+        let reply = reply.map_err(|refused| refused_txn(refused, &[part]))?;
+        let Body::Txn(mut done) = encode_reply(reply).map_err(refused)? else {
+            return Err(mismatch());
+        };
+        shorten_results(&mut done);
+        Ok(Response::new(done))
     }
 
     async fn transact(

@@ -1,22 +1,16 @@
-//! Finds the field of a transaction's request that a refusal is about.
-//!
-//! A shard refuses only its own part, and does not know the request. So the refusal is compared with
-//! each guard and step.
+//! Names the field of a transaction's request that a refusal is about.
 
-use atoll_base::{Failure, KeyspaceId};
-use atoll_client::{Guard, TxnTicket};
-use atoll_cluster::Catalog;
-use atoll_state_machine::refusal::{Refusal, is_about_guard, is_about_step};
-use atoll_state_machine::{StreamStep, TxnOp, TxnStep};
+use atoll_base::Failure;
+use atoll_client::TxnTicket;
+use atoll_state_machine::{Place, Refused, TxnOp};
 use atoll_transport::status::{TxnDetails, to_status_with};
 use tonic::Status;
 
 /// A `TxnRequest`, decoded.
 pub(super) struct Part {
-    /// The field of the request that holds it, such as `parts[1]`; empty for the request itself.
-    pub(super) field: String,
-    pub(super) keyspace: KeyspaceId,
-    pub(super) guards: Vec<Guard>,
+    /// What the names of its fields begin with, such as `parts[1].`.
+    pub(super) prefix: String,
+    pub(super) guard_count: usize,
     pub(super) txn: TxnOp,
 }
 
@@ -27,62 +21,29 @@ pub(super) fn refused_at(failure: &Failure, step: Option<&str>) -> Status {
 }
 
 /// The status of a transaction that has failed.
-pub(super) fn refused_txn(failure: &Failure, parts: &[Part], catalog: &Catalog) -> Status {
-    let mut found = Vec::new();
-    for part in parts {
-        part.search(failure, catalog, &mut found);
-    }
-    // This refusal does not name its key, so any of several puts may have caused it.
-    let is_ambiguous = found.len() > 1 && Refusal::of(failure) == Some(Refusal::KeyNotFound);
-    let step = found.first().filter(|_| !is_ambiguous);
-    refused_at(failure, step.map(|it| it.trim_start_matches('.')))
+pub(super) fn refused_txn(Refused(failure, place): Refused, parts: &[Part]) -> Status {
+    let field = place.and_then(|place| match place {
+        Place::Guard(number) => {
+            let mut all = parts.iter().flat_map(|it| (0..it.guard_count).map(move |at| (it, at)));
+            all.nth(number).map(|(part, at)| format!("{}guards[{at}]", part.prefix))
+        }
+        Place::Step(mut number) => {
+            step_field(&Vec::from_iter(parts.iter().map(|it| (&*it.prefix, &it.txn))), &mut number)
+        }
+    });
+    refused_at(&failure, field.as_deref())
 }
 
-impl Part {
-    fn search(&self, failure: &Failure, catalog: &Catalog, found: &mut Vec<String>) {
-        if let Some(Refusal::ByteQuota { keyspace, .. } | Refusal::RateQuota { keyspace, .. }) =
-            Refusal::of(failure)
-            && catalog.keyspace_name(self.keyspace) == Some(keyspace)
-            && !self.field.is_empty()
-        {
-            found.push(self.field.clone());
-        }
-        for (number, guard) in self.guards.iter().enumerate() {
-            if is_about_guard(failure, guard) {
-                found.push(format!("{}.guards[{number}]", self.field));
-            }
-        }
-        self.search_steps(&self.field, &self.txn, (failure, catalog), found);
-    }
-
-    fn search_steps(
-        &self,
-        field: &str,
-        txn: &TxnOp,
-        (failure, catalog): (&Failure, &Catalog),
-        found: &mut Vec<String>,
-    ) {
-        for (branch, steps) in [("then", &txn.then), ("otherwise", &txn.otherwise)] {
-            for (number, step) in steps.iter().enumerate() {
-                let field = || format!("{field}.{branch}[{number}]");
-                if let TxnStep::Txn(inner) = step {
-                    self.search_steps(&(field() + ".txn"), inner, (failure, catalog), found);
-                } else if self.as_sent(step, catalog).iter().any(|it| is_about_step(failure, it)) {
-                    found.push(field());
-                }
-            }
-        }
-    }
-
-    /// The forms in which a shard may have got the step.
-    fn as_sent(&self, step: &TxnStep, catalog: &Catalog) -> Vec<TxnStep> {
-        let streams = catalog.partitioned();
-        // A message without a key, a subject or an id goes to any partition.
-        let publish = step.on_stream().filter(|it| matches!(it, StreamStep::Publish { .. }));
-        let stream = publish.and_then(|it| streams.visible(self.keyspace, it.stream()));
-        let choices = stream.map_or(1, |it| it.count);
-        let own = (self.keyspace, step.clone());
-        let routed = |any: u32| streams.route(&own, any.into()).ok().flatten();
-        (0..choices).map(|any| routed(any).map_or_else(|| step.clone(), |it| it.1)).collect()
-    }
+/// Returns the field of the step that follows `skip` others, and counts those down.
+fn step_field(parts: &[(&str, &TxnOp)], skip: &mut usize) -> Option<String> {
+    let then = parts.iter().map(|(prefix, txn)| (prefix, "then", &txn.then));
+    let otherwise = parts.iter().map(|(prefix, txn)| (prefix, "otherwise", &txn.otherwise));
+    then.chain(otherwise).find_map(|(prefix, branch, steps)| {
+        steps.iter().enumerate().find_map(|(at, step)| {
+            let field = || format!("{prefix}{branch}[{at}]");
+            let Some(rest) = skip.checked_sub(1) else { return Some(field()) };
+            *skip = rest;
+            step_field(&[(".txn.", step.nested()?)], skip).map(|inner| field() + &inner)
+        })
+    })
 }

@@ -256,10 +256,14 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
     let ShardRequest { origin, id, shard, deadline, .. } = request;
     if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
         let body = old.visit_copies(request).await;
-        return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
+        return drop(
+            answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
+        );
     }
     if let Some(body) = session.ctx.catalog.with(|it| read_view(it, &request.body)).map(Ok) {
-        return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
+        return drop(
+            answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
+        );
     }
     let left = deadline.since(session.ctx.now());
     let asked = tokio::time::timeout(left, session.client.ask_leader(shard, request.body)).await;
@@ -268,7 +272,7 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
         Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
     });
     // Fails only if the session has ended.
-    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await;
 }
 
 /// Serves a client's first read of the catalog from this node's view, since all replicas of shard 1
@@ -294,7 +298,12 @@ impl Session {
     fn take(&self, calls: Vec<(Call, usize)>, access: &SessionAccess) -> Taken {
         let mut refused = Vec::new();
         let mut to_defer = Vec::new();
-        let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
+        let refuse = |id, failure| ShardResponse {
+            origin: self.origin,
+            id,
+            body: Err(failure),
+            place: None,
+        };
         let began = Instant::now();
         let now = self.ctx.clock.at(began);
         // The user of a session is unknown while the node is starting.
@@ -580,7 +589,8 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             | Reply::SessionsExpired { .. }
             | Reply::Reshaped { .. }
             | Reply::CommittedOnce { .. }
-            | Reply::Failed(_) => 256,
+            | Reply::Failed(_)
+            | Reply::FailedAt(..) => 256,
             Reply::Lock(LockReply::Busy(busy)) => 256 + busy.holders.len() * 64,
             Reply::Lease(_) | Reply::Lock(_) | Reply::Intent(_) => 256,
             Reply::Stream(StreamReply::Published(all)) => 64 + all.len() * 32,
@@ -680,7 +690,7 @@ mod tests {
         let through = event.revision;
         let events = vec![event; 1000];
         let body = Ok(ResponseBody::Watch(WatchEvents { events, through }));
-        ShardResponse { origin: CallerId(1), id: 7, body }
+        ShardResponse { origin: CallerId(1), id: 7, body, place: None }
     }
 
     #[test]

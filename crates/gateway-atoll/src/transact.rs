@@ -9,7 +9,8 @@ use atoll_cluster::reservation::{Seniority, Tries};
 use atoll_cluster::txn::Plan;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
-use atoll_state_machine::{CommandId, Op, Reply};
+use atoll_state_machine::refusal::Refusal;
+use atoll_state_machine::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_transport::call::{check_steps, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
 use tonic::{Request, Status};
@@ -41,25 +42,34 @@ pub(super) async fn run(
             "transaction refused: it has {count} parts, limit {PARTS_MAX}, and {ids} keyspace_ids"
         )));
     }
+    let mut plan = Plan::default();
     let mut parts = Vec::new();
+    let mut keyspaces = Vec::new();
     for (number, wire) in content.parts.into_iter().enumerate() {
-        let field = format!("parts[{number}]");
         let keyspace = keyspace_of(client, &request, &wire.keyspace);
-        let part = decode_part(&login, &keyspace, keyspace_ids.get(number).copied(), wire).await;
-        let part = part.map_err(|failure| refused_at(&failure, Some(&field)))?;
-        parts.push(Part { field, ..part });
+        let guard_count = wire.guards.len();
+        let txn = add_part(&mut plan, &login, &keyspace, keyspace_ids.get(number).copied(), wire);
+        let txn = txn.await.map_err(|it| refused_at(&it, Some(&format!("parts[{number}]"))))?;
+        parts.push(Part { prefix: format!("parts[{number}]."), guard_count, txn });
+        keyspaces.push(keyspace.name().to_owned());
     }
-    let plan = plan_of(&parts);
     plan.anchor().map_err(refused)?;
     client.catalog().format().require_feature(Feature::CommitOnce).map_err(refused)?;
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
     // With `otherwise` steps, a transaction whose compares fail is not tried again.
     let tries = plan.otherwise.is_empty().then_some(tries);
     let done = match outcome_only {
-        true => caller.outcome_once(&plan, id).await,
+        true => caller.outcome_once(&plan, id).await.map_err(Refused::from),
         false => Box::pin(caller.commit_once(&plan, id, tries)).await,
     };
-    encode(done.map_err(|failure| refused_txn(&failure, &parts, &client.catalog()))?, tries)
+    let done = done.map_err(|refused| match Refusal::of(&refused.0) {
+        Some(Refusal::ByteQuota { keyspace, .. } | Refusal::RateQuota { keyspace, .. }) => {
+            let number = keyspaces.iter().position(|it| it == keyspace);
+            refused_at(&refused.0, number.map(|it| format!("parts[{it}]")).as_deref())
+        }
+        _ => refused_txn(refused, &parts),
+    });
+    encode(done?, tries)
 }
 
 fn checked_id(id: Option<CommandId>) -> Result<CommandId, Status> {
@@ -72,12 +82,13 @@ fn checked_id(id: Option<CommandId>) -> Result<CommandId, Status> {
     })
 }
 
-async fn decode_part(
+async fn add_part(
+    plan: &mut Plan,
     login: &Login,
     keyspace: &Keyspace,
     wanted_id: Option<u32>,
     mut wire: pb::TxnRequest,
-) -> Result<Part, Failure> {
+) -> Result<TxnOp, Failure> {
     if wire.id.is_some() {
         let text = "transaction refused: a part has an id of its own";
         return Err(Failure::new(Code::InvalidArgument, text));
@@ -87,23 +98,15 @@ async fn decode_part(
         let text = format!("keyspace {name} has id {id}, not {wanted}");
         return Err(Failure::new(Code::NotFound, text));
     }
-    let guards = guards_of(keyspace, std::mem::take(&mut wire.guards)).await?;
+    plan.guards.extend(guards_of(keyspace, std::mem::take(&mut wire.guards)).await?);
     check_steps(&wire, name)?;
     let txn = decode_txn(wire)?;
     login.check_attachments(CALL, name, &Op::Txn(txn.clone())).await?;
-    Ok(Part { field: String::new(), keyspace: id, guards, txn })
-}
-
-fn plan_of(parts: &[Part]) -> Plan {
-    let mut plan = Plan::default();
-    for part in parts {
-        let Plan { compares, then, otherwise, .. } = Plan::of(part.keyspace, part.txn.clone());
-        plan.compares.extend(compares);
-        plan.then.extend(then);
-        plan.otherwise.extend(otherwise);
-        plan.guards.extend(part.guards.iter().cloned());
-    }
-    plan
+    let Plan { compares, then, otherwise, .. } = Plan::of(id, txn.clone());
+    plan.compares.extend(compares);
+    plan.then.extend(then);
+    plan.otherwise.extend(otherwise);
+    Ok(txn)
 }
 
 /// Reads the field `priority`. An empty one is that of a transaction which begins now.

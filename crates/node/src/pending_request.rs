@@ -25,7 +25,8 @@ impl PendingRequest {
     }
 
     pub(crate) fn answer(self, body: Result<ResponseBody, Failure>) -> ShardResponse {
-        ShardResponse { origin: self.origin, id: self.id, body }
+        let (body, place) = ResponseBody::split_place(body);
+        ShardResponse { origin: self.origin, id: self.id, body, place }
     }
 }
 

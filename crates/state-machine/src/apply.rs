@@ -84,6 +84,7 @@ impl StateMachine {
             overlay: Overlay::new(engine),
             change_writer: ChangeWriter::default(),
             events: Vec::new(),
+            refused_at: Default::default(),
             lost_previous: Default::default(),
             own_work: Default::default(),
             user: None,
@@ -284,7 +285,7 @@ impl ApplyBatch<'_> {
         self.kv.charge_stream_scan(&command.op);
         let reply = self.command(command)?;
         self.kv.overlay.charge(reply.pair_bytes());
-        Ok(reply)
+        Ok(reply.at(self.kv.refused_at.take()))
     }
 
     /// Applies one command, at most once (APPLY-3).
@@ -314,6 +315,8 @@ impl ApplyBatch<'_> {
                     // id, perhaps on another shard.
                     return Ok(reply);
                 }
+                let stores_place = self.kv.counters.rules.has(Feature::RefusalPlaces);
+                let reply = reply.at(self.kv.refused_at.get().filter(|_| stores_place));
                 let limits = &self.kv.limits;
                 self.sessions.keep(&id, &reply, limits, &mut self.kv.state.forgotten_next);
                 Ok(reply)

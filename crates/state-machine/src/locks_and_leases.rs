@@ -168,7 +168,7 @@ impl<'a> ApplyBatch<'a> {
         let meter =
             Meter::new(if has_budget && deletes > 1 { VISITED_BYTES_MAX } else { u64::MAX });
         let mut scans = MarkScans { guards, meter, largest: Default::default() };
-        for guard in guards {
+        for (number, guard) in guards.iter().enumerate() {
             if !has_budget {
                 // Earlier rules charge the entry for a scan of each guard.
                 scans.largest.clear();
@@ -181,6 +181,7 @@ impl<'a> ApplyBatch<'a> {
                 && !injected_bug!(FencingIgnored)
             {
                 atoll_base::cov_mark!("a write under an old token was refused");
+                self.kv.refused_at.set(Some(atoll_api::Place::Guard(number)));
                 return Ok(Some(failure));
             }
         }

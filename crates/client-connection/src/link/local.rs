@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use atoll_base::{Code, Failure, Time};
-use atoll_cluster::{CallerId, ShardRequest, ShardResponse};
+use atoll_cluster::{CallerId, ResponseBody, ShardRequest, ShardResponse};
 use tokio::time::Instant;
 use tokio_stream::Stream;
 
@@ -110,7 +110,8 @@ impl AnswerSource for LocalResponses {
             loop {
                 match self.answers.as_mut().poll_next(cx) {
                     Poll::Ready(Some(answers)) => {
-                        out.extend(answers.into_iter().map(|a| (a.id, a.body)))
+                        let join = ResponseBody::join_place;
+                        out.extend(answers.into_iter().map(|a| (a.id, join(a.body, a.place))))
                     }
                     // Deliver the received responses before reporting a closed stream.
                     _ if out.len() > had => return Poll::Ready(Ok(())),

@@ -141,10 +141,13 @@ impl Inner {
             }
             let timeout = call.attempt_timeout(route.protocol);
             let until = timeout.map_or(deadline, |it| deadline.min(Instant::now() + it));
-            let failure = match self.attempt_as(user.clone(), &route, body, until).await {
-                Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
-                Ok(response) => return Ok((route.shard, response)),
+            let (failure, place) = match ResponseBody::split_place(
+                self.attempt_as(user.clone(), &route, body, until).await,
+            ) {
+                (Err(failure), place) => (failure, place),
+                (Ok(response), _) => return Ok((route.shard, response)),
             };
+            call.place = place;
             if atoll_client_connection::observer::is_awaited() {
                 call.end_at_quota();
             }

@@ -38,7 +38,7 @@ impl Inner {
         let routed = to_partitions(plan, &known)?;
         let outcome = Box::pin(self.attempt_routed(&routed, terms)).await;
         // A stream may be missing because this client does not know yet where it is.
-        if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
+        if let Ok(Outcome::Failed(failure, _)) | Err(failure) = &outcome
             && (failure.code, failure.happened) == (Code::NotFound, Happened::No)
             && self.refresh_map(terms.deadline.min(Instant::now() + REFRESH_TIMEOUT)).await.is_ok()
             && *self.map.load().catalog.partitioned() != known
@@ -88,7 +88,7 @@ impl Inner {
                 };
                 let done =
                     self.commit_in_one((id_guard.id, route.shard), &key, op, selected, deadline);
-                let outcome = done.await.unwrap_or_else(Outcome::of_failure);
+                let outcome = done.await.unwrap_or_else(|it| Outcome::of_failure(it, None));
                 Ok(with_ticket(self, outcome, &id_guard, &key, selected))
             }
             Ok(Division::Several(parts)) => match self.attempt_txn(parts, terms).await {
@@ -132,7 +132,7 @@ impl Inner {
         loop {
             match self.run(&mut call, Where::Part(key), deadline, body).await {
                 Ok((shard, response)) => return done(shard, response),
-                Err(failure) if !is_lost_in_move(&failure) => return Err(failure),
+                Err(it) if !is_lost_in_move(&it) => return Ok(Outcome::of_failure(it, call.place)),
                 // Such a cluster has neither splits nor outcome queries.
                 Err(_)
                     if !self.map.load().catalog.format().has(Feature::CrossShardTransactions) => {}

@@ -131,7 +131,7 @@ impl Inner {
             requests.into_iter().map(|Request { number, to, body, mut call, .. }| async move {
                 let result =
                     self.run(&mut call, Where::Part(&to), deadline, |_| body.clone()).await;
-                (number, result.map(|(_, response)| response))
+                (number, ResponseBody::join_place(result.map(|(_, response)| response), call.place))
             });
         for (number, result) in join_all(calls).await {
             coordinator.on_response(number, result);

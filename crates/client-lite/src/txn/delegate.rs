@@ -50,7 +50,10 @@ impl Inner {
             Err(failure) => failure,
         };
         match (failure.code, failure.happened) {
-            (Code::PreconditionFailed, Happened::No) => return Some(Outcome::Failed(failure)),
+            // A gateway needs the place of the refusal, which it gets from an attempt of its own.
+            (Code::PreconditionFailed, Happened::No) if terms.user.is_none() => {
+                return Some(Outcome::Failed(failure, None));
+            }
             (Code::Conflict, Happened::No) => return Some(Outcome::Repeat(failure)),
             // The id was sent once, and refused.
             (Code::SessionExpired, _) => {
@@ -66,7 +69,7 @@ impl Inner {
             Err(failure) => {
                 id_guard.retire();
                 let ticket = TxnTicket::new(self, id_guard.id.into(), &anchor, terms.selected);
-                Some(Outcome::Failed(ticket.attach(failure)))
+                Some(Outcome::Failed(ticket.attach(failure), None))
             }
         }
     }
@@ -151,7 +154,7 @@ fn without_results(plan: &Plan, txn: TxnResponse, terms: Terms<'_>) -> Outcome {
     match steps.iter().map(result).collect::<Option<Vec<_>>>() {
         None if terms.needs_results => {
             let text = format!("applied at revision {revision}, the response was lost");
-            Outcome::Failed(Failure::new(Code::ReplyForgotten, text))
+            Outcome::Failed(Failure::new(Code::ReplyForgotten, text), None)
         }
         results => {
             Outcome::Done { shard, revision, succeeded, results: results.unwrap_or_default() }

@@ -18,17 +18,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::released::{TxnOp, TxnStep};
 use atoll_api::{
-    Compare, Expiry, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnResult, TxnStep as Step,
+    Command, CommandId, Compare, Expiry, KeyEnd, NewMessage, Op, PutOp, RangeQuery, Refused, Reply,
+    StreamStep, TxnResult, TxnStep as Step,
 };
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
 use atoll_client_connection::clock::millis;
+use atoll_cluster::call::Call;
 use atoll_cluster::txn::Plan;
+use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::changes::span;
 use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::stream::{Delivery, Settlement};
 
@@ -120,11 +124,35 @@ impl Keyspace {
     /// As [`Txn::commit`].
     #[doc(hidden)]
     pub async fn transact_op(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Failure> {
-        let mut txn = self.txn();
-        txn.compares = op.compares.into_iter().map(|compare| (0, compare)).collect();
-        txn.then = op.then.into_iter().map(|step| (0, step)).collect();
-        txn.otherwise = op.otherwise.into_iter().map(|step| (0, step)).collect();
-        txn.commit().await
+        self.decide(op).await.map_err(|it| it.0)
+    }
+
+    /// For gateways: as [`Keyspace::transact_op`]. With an id, `op` goes unchanged to the key's shard.
+    #[doc(hidden)]
+    pub async fn carry_out_txn(
+        &self,
+        op: atoll_api::TxnOp,
+        id: Option<(CommandId, Bytes)>,
+    ) -> Result<Reply, Refused> {
+        let Some((id, key)) = id else {
+            let TxnResponse { revision, succeeded, results, .. } = self.decide(op).await?;
+            return Ok(Reply::Txn { revision, succeeded, results });
+        };
+        let body = RequestBody::Command(Command { id: Some(id), op: self.guard(Op::Txn(op)) });
+        let dest = Where::Key { keyspace: self.target(), key: &key };
+        let mut call = Call::of(&body);
+        match self.inner().run(&mut call, dest, self.deadline(), |_| body.clone()).await {
+            Ok((_, ResponseBody::Command(reply))) => Ok(reply),
+            Ok((_, other)) => Err(unexpected("a command", &other).into()),
+            Err(failure) => Err(Refused(failure, call.place)),
+        }
+    }
+
+    async fn decide(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Refused> {
+        let terms = Terms { user: self.user.as_deref(), ..Terms::until(self.deadline()) };
+        let id = self.inner().keyspace_id(self.name(), terms.deadline).await?;
+        let plan = Plan { guards: self.guards().to_vec(), ..Plan::of(id, op) };
+        self.inner().decide(&plan, terms).await
     }
 }
 
@@ -267,7 +295,7 @@ impl Txn {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
         let terms = Terms { user: self.home.user.as_deref(), ..Terms::until(deadline) };
-        let response = self.home.inner().decide(&plan, terms).await?;
+        let response = self.home.inner().decide(&plan, terms).await.map_err(|it| it.0)?;
         self.note_acknowledged(response.succeeded);
         Ok(response)
     }

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use atoll_api::{CommandId, PartKey, Reply, TxnStep};
+use atoll_api::{CommandId, PartKey, Refused, Reply, TxnStep};
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_cluster::reservation::Tries;
 use atoll_cluster::txn::{Outcome, Plan, outcome_query};
@@ -43,41 +43,35 @@ impl Keyspace {
         plan: &Plan,
         id: CommandId,
         tries: Option<Tries>,
-    ) -> Result<OnceResponse, Failure> {
+    ) -> Result<OnceResponse, Refused> {
         let (anchor, deadline) = (plan.anchor()?, self.deadline());
         let (user, once) = (self.user.as_deref(), Some((id, &anchor)));
         let terms = Terms { user, once, tries, ..Terms::until(deadline) };
-        let failure = match self.inner().decide(plan, terms).await {
+        let Refused(failure, place) = match self.inner().decide(plan, terms).await {
             Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
-            Err(failure) => failure,
+            Err(refused) => refused,
         };
         let ticket = TxnTicket::new(self.inner(), id.into(), &anchor, None);
+        let is_refusal = failure.happened == Happened::No;
         // Only the anchor can say that the id had no effect. Asking it would abort the id, which a
         // passing failure is no reason for.
-        if failure.happened == Happened::No && failure.retry != Retry::Never {
-            return Err(ticket.attach(Failure::new(Code::Indeterminate, failure.message)));
+        if is_refusal && failure.retry != Retry::Never {
+            return Err(ticket.attach(Failure::new(Code::Indeterminate, failure.message)).into());
         }
-        match (self.inner().recorded(plan, (id, &anchor), deadline).await, failure) {
-            (Ok(Some(txn)), _) => Ok(OnceResponse { txn, is_repeated: true }),
-            (Ok(None), it) if it.happened != Happened::No || it.code == Code::AlreadyExists => {
-                Err(aborted())
-            }
-            (Ok(None), failure) => Err(failure),
+        let failure = match self.inner().recorded(plan, (id, &anchor), deadline).await {
+            Ok(Some(txn)) => return Ok(OnceResponse { txn, is_repeated: true }),
+            Ok(None) if !is_refusal || failure.code == Code::AlreadyExists => aborted(),
+            Ok(None) => return Err(Refused(failure, place)),
             // The anchor's keyspace is dropped or leaderless, and has no outcomes.
-            (Err(Failure { code: Code::NotFound | Code::Unsupported, .. }), failure)
-                if failure.happened == Happened::No =>
-            {
-                Err(failure)
-            }
+            Err(Failure { code: Code::NotFound | Code::Unsupported, .. }) if is_refusal => failure,
             // A client takes this code to mean that no attempt of this call had an effect.
-            (Err(expired @ Failure { code: Code::SessionExpired, .. }), failure)
-                if failure.happened != Happened::No =>
-            {
-                Err(ticket.attach(Failure::new(Code::Indeterminate, expired.message)))
+            Err(expired @ Failure { code: Code::SessionExpired, .. }) if !is_refusal => {
+                ticket.attach(Failure::new(Code::Indeterminate, expired.message))
             }
-            (Err(failure), _) if failure.happened == Happened::No => Err(failure),
-            (Err(failure), _) => Err(ticket.attach(failure)),
-        }
+            Err(failure) if failure.happened == Happened::No => failure,
+            Err(failure) => ticket.attach(failure),
+        };
+        Err(failure.into())
     }
 
     /// For gateways: the final outcome of [`Keyspace::commit_once`].
@@ -98,7 +92,7 @@ impl Inner {
         self: &Arc<Self>,
         plan: &Plan,
         terms: Terms<'_>,
-    ) -> Result<TxnResponse, Failure> {
+    ) -> Result<TxnResponse, Refused> {
         let mut contention = Contention::new(self);
         if let Some(tries) = terms.tries {
             contention.resume(tries);
@@ -106,14 +100,18 @@ impl Inner {
         loop {
             let terms = Terms { priority: contention.priority(), ..terms };
             let (deadline, is_tried_again) = (terms.deadline, terms.tries.is_some());
-            match self.attempt_plan(plan, terms).await.unwrap_or_else(Outcome::Failed) {
+            match self
+                .attempt_plan(plan, terms)
+                .await
+                .unwrap_or_else(|it| Outcome::Failed(it, None))
+            {
                 Outcome::Done { shard, revision, succeeded, results } => {
                     if !succeeded && is_tried_again {
                         contention.keep_for_next_try(deadline).await;
                     }
                     return Ok(TxnResponse { shard, revision, succeeded, results });
                 }
-                Outcome::Failed(failure) => return Err(contention.explain(failure)),
+                Outcome::Failed(it, place) => return Err(Refused(contention.explain(it), place)),
                 Outcome::Repeat(failure) => contention.pause(failure, deadline).await?,
             }
         }

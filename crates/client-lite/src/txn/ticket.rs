@@ -81,7 +81,7 @@ pub(crate) fn with_ticket(
 ) -> Outcome {
     if outcome.retires_id() {
         id_guard.retire();
-        if let Outcome::Failed(failure) = &mut outcome {
+        if let Outcome::Failed(failure, _) = &mut outcome {
             let ticket = TxnTicket::new(inner, id_guard.id.into(), anchor, selected);
             refusal::set_ticket(failure, ticket);
         }
@@ -180,7 +180,7 @@ impl Inner {
     ) -> Result<(), Failure> {
         let mut confirmation = Coordinator::confirm(txn, anchor.clone());
         match self.coordinate(&mut confirmation, deadline).await {
-            Some(Outcome::Failed(failure)) => Err(failure),
+            Some(Outcome::Failed(failure, _)) => Err(failure),
             _ => Ok(()),
         }
     }

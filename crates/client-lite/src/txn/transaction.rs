@@ -140,7 +140,7 @@ impl Client {
             Outcome::Done { succeeded: true, results, .. } => Ok(Ok(results)),
             Outcome::Done { .. } => Ok(Err(changed())),
             Outcome::Repeat(failure) => Ok(Err(failure)),
-            Outcome::Failed(failure) => Err(failure),
+            Outcome::Failed(failure, _) => Err(failure),
         }
     }
 

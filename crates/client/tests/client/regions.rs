@@ -151,7 +151,7 @@ async fn failed_conditions_and_aborts_are_final_for_their_id() {
         (aborted.code, aborted.happened, aborted.retry),
         (Code::Conflict, Happened::No, Retry::Never)
     );
-    assert_eq!(keys.commit_once(&plan, id(2), None).await.unwrap_err(), aborted);
+    assert_eq!(keys.commit_once(&plan, id(2), None).await.unwrap_err().0, aborted);
     assert_eq!(versions(&client).await, [0; 3]);
 }
 
@@ -163,7 +163,7 @@ async fn timeout_has_a_ticket_for_the_request() {
         let is_lost = matches!(op, Op::CommitOnce(_) | Op::Intent(IntentOp::Outcome { .. }));
         is_lost.then_some(Fault::DropResponse)
     });
-    let failure = client.keyspace("").commit_once(&plan, id(1), None).await.unwrap_err();
+    let failure = client.keyspace("").commit_once(&plan, id(1), None).await.unwrap_err().0;
     let ticket = TxnTicket::of(&failure).unwrap();
     fake.filter(|_| None);
     // Nodes would recover the first attempt's intents; this one needs none of their keys.
@@ -184,7 +184,7 @@ async fn repeat_that_meets_the_locks_of_its_commit_does_not_deny_it() {
     });
     let keys = client.keyspace("").with_timeout(Duration::from_millis(300));
     keys.commit_once(&plan, id(1), None).await.unwrap();
-    let failure = keys.commit_once(&plan, id(1), None).await.unwrap_err();
+    let failure = keys.commit_once(&plan, id(1), None).await.unwrap_err().0;
     assert_eq!((failure.code, failure.happened), (Code::Indeterminate, Happened::Maybe));
     let outcome = client.txn_outcome(&TxnTicket::of(&failure).unwrap()).await;
     assert_eq!(outcome, Ok(TxnOutcome::Applied { succeeded: true }));

@@ -18,7 +18,7 @@ mod tests;
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_api::{Command, CommandId, LockOp, Op};
+use atoll_api::{Command, CommandId, LockOp, Op, Place};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
 pub use ids::{CommandIds, IdPool};
@@ -39,6 +39,8 @@ const REPLICA_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 /// One call. The caller keeps its request and its deadline.
 #[derive(Clone, Debug)]
 pub struct Call {
+    /// The guard or step for which the last attempt was refused. The sender sets it.
+    pub place: Option<Place>,
     kind: Kind,
     id: Option<CommandId>,
     has_renewed_id: bool,
@@ -160,6 +162,7 @@ impl Call {
     pub(crate) fn new(kind: Kind, id: Option<CommandId>) -> Self {
         let attempts = Attempts::NONE;
         Self {
+            place: None,
             kind,
             id,
             has_renewed_id: false,

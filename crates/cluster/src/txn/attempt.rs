@@ -1,7 +1,7 @@
 //! One attempt to commit a transaction over several shards.
 
 use atoll_api::{
-    CLOCK_SKEW_MAX_MS, CommitRecord, Decision, IntentOp, IntentReply, TxnId, TxnResult,
+    CLOCK_SKEW_MAX_MS, CommitRecord, Decision, IntentOp, IntentReply, Place, TxnId, TxnResult,
 };
 use atoll_base::{Code, Failure, Happened, Revision, ShardId, Timestamp, injected_bug};
 
@@ -26,13 +26,13 @@ pub enum Outcome {
     /// It had no effect; a new attempt may have one.
     Repeat(Failure),
     /// It failed; the failure reports whether it may have taken effect.
-    Failed(Failure),
+    Failed(Failure, Option<Place>),
 }
 
 impl Outcome {
     /// The outcome of an attempt whose deciding command failed or was never sent.
     #[must_use]
-    pub fn of_failure(failure: Failure) -> Self {
+    pub fn of_failure(failure: Failure, place: Option<Place>) -> Self {
         let is_passing = matches!(
             failure.code,
             Code::Conflict | Code::StaleEpoch | Code::SessionExpired | Code::ReplyForgotten
@@ -40,7 +40,7 @@ impl Outcome {
         match failure.happened {
             Happened::No if is_passing => Self::Repeat(failure),
             Happened::Maybe if injected_bug!(UnknownCommitRetried) => Self::Repeat(failure),
-            _ => Self::Failed(failure),
+            _ => Self::Failed(failure, place),
         }
     }
 
@@ -51,14 +51,14 @@ impl Outcome {
         match self {
             Self::Done { .. } => false,
             Self::Repeat(failure) => failure.code == Code::SessionExpired,
-            Self::Failed(failure) => failure.happened == Happened::Maybe,
+            Self::Failed(failure, _) => failure.happened == Happened::Maybe,
         }
     }
 
     pub(super) fn is_applied(&self) -> bool {
         match self {
             Self::Done { succeeded, .. } => *succeeded,
-            Self::Repeat(failure) | Self::Failed(failure) => failure.happened == Happened::Yes,
+            Self::Repeat(failure) | Self::Failed(failure, _) => failure.happened == Happened::Yes,
         }
     }
 }
@@ -69,6 +69,8 @@ enum Phase {
     /// The decision is known, or this coordinator can't learn it.
     Settling(Option<Settlement>),
 }
+
+type Response = Result<IntentReply, Failure>;
 
 /// Prepares all parts but the first, then commits.
 pub struct Attempt {
@@ -126,14 +128,24 @@ impl Attempt {
     }
 
     /// Handles a reply; returns the next messages after the last reply.
-    pub fn on_reply(&mut self, number: usize, reply: Result<IntentReply, Failure>) -> Vec<Message> {
+    pub fn on_reply(
+        &mut self,
+        number: usize,
+        reply: Response,
+        place: Option<Place>,
+    ) -> Vec<Message> {
         if let Phase::Settling(settlement) = &mut self.phase {
             return settlement.as_mut().map_or_else(Vec::new, |it| it.on_reply(reply));
         }
         self.open -= 1;
+        let place = match place {
+            Some(Place::Step(at)) => self.parts[number].places.get(at).map(|it| Place::Step(it.0)),
+            // Each part has all guards.
+            guard => guard,
+        };
         match self.phase {
-            Phase::Preparing => self.prepared(number, reply),
-            _ => return self.committed(reply),
+            Phase::Preparing => self.prepared(number, reply, place),
+            _ => return self.committed(reply, place),
         }
         match (self.open, &self.outcome) {
             (0, None) => self.commit(),
@@ -142,7 +154,7 @@ impl Attempt {
         }
     }
 
-    fn prepared(&mut self, number: usize, reply: Result<IntentReply, Failure>) {
+    fn prepared(&mut self, number: usize, reply: Response, place: Option<Place>) {
         let failure = match reply {
             Ok(IntentReply::Prepared { succeeded: true, results, time, .. }) => {
                 self.prepared.push(number);
@@ -161,7 +173,7 @@ impl Attempt {
         }
         if self.outcome.is_none() {
             // Without a commit there is no effect.
-            self.outcome = Some(Outcome::of_failure(failure.with_happened(Happened::No)));
+            self.outcome = Some(Outcome::of_failure(failure.with_happened(Happened::No), place));
         }
     }
 
@@ -185,7 +197,7 @@ impl Attempt {
         (last.0 - first.0 <= CLOCK_SKEW_MAX_MS).then_some(last)
     }
 
-    fn committed(&mut self, reply: Result<IntentReply, Failure>) -> Vec<Message> {
+    fn committed(&mut self, reply: Response, place: Option<Place>) -> Vec<Message> {
         let failure = match reply {
             Ok(IntentReply::Committed { revision, succeeded: true, results, time }) => {
                 self.results[0] = results;
@@ -202,7 +214,7 @@ impl Attempt {
             Err(failure) => failure,
         };
         let happened = failure.happened;
-        self.outcome = Some(Outcome::of_failure(failure));
+        self.outcome = Some(Outcome::of_failure(failure, place));
         match happened {
             Happened::No => self.settle(Decision::Abort, None),
             // The lost reply may have reported failed conditions. Recovery gets the decision from

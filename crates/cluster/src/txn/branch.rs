@@ -2,7 +2,7 @@
 //! range over several shards. The coordinator reads what is compared, selects the steps, and commits
 //! them on condition that nothing it has read has changed.
 
-use atoll_api::{Compare, TxnResult, TxnStep};
+use atoll_api::{Compare, Place, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, KeyspaceId};
 
 use super::{Outcome, Plan, RangeRead};
@@ -14,6 +14,10 @@ pub struct Branch {
     stack: Vec<Level>,
     /// The selected steps without nesting, and the conditions that validate the selection.
     flat: Plan,
+    /// The place of each selected step in the whole transaction.
+    places: Vec<Place>,
+    /// How many steps of the whole transaction are selected or skipped so far.
+    passed: usize,
     shape: Shape,
 }
 
@@ -49,7 +53,8 @@ impl Branch {
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let flat = Plan { guards: plan.guards.clone(), ..Plan::default() };
-        Self { stack: vec![Level::new(plan.clone())], flat, shape: Shape::default() }
+        let stack = vec![Level::new(plan.clone())];
+        Self { stack, flat, places: Vec::new(), passed: 0, shape: Shape::default() }
     }
 
     /// What to read next; `None` when all steps are selected.
@@ -59,15 +64,17 @@ impl Branch {
             if let Some((keyspace, compare)) = level.compares.as_slice().first() {
                 return Some(RangeRead::of_compare(*keyspace, compare));
             }
-            match level.steps.next() {
+            match level.steps.next().inspect(|_| self.passed += 1) {
                 Some((keyspace, TxnStep::Txn(inner))) => {
                     self.stack.push(Level::new(Plan::of(keyspace, inner)))
                 }
                 Some(step) => {
                     level.shape.steps.push(None);
                     self.flat.then.push(step);
+                    self.places.push(Place::Step(self.passed - 1));
                 }
                 None => {
+                    self.passed += count_steps(&level.otherwise);
                     let shape = self.stack.pop()?.shape;
                     match self.stack.last_mut() {
                         Some(outer) => outer.shape.steps.push(Some(shape)),
@@ -83,6 +90,7 @@ impl Branch {
         let Some(level) = self.stack.last_mut() else { return };
         self.flat.compares.extend(read.unchanged);
         if level.compares.next().is_some_and(|(_, compare)| !compare.holds_for_all(&read.kvs)) {
+            self.passed += count_steps(level.steps.as_slice());
             level.shape.succeeded = false;
             level.compares = Vec::new().into_iter();
             level.steps = std::mem::take(&mut level.otherwise).into_iter();
@@ -113,9 +121,21 @@ impl Branch {
                 let results = self.shape.nest(&mut results.into_iter());
                 Outcome::Done { shard, revision, succeeded: self.succeeded(), results }
             }
+            Outcome::Failed(failure, Some(Place::Step(at))) => {
+                Outcome::Failed(failure, self.places.get(at).copied())
+            }
             other => other,
         }
     }
+}
+
+/// Counts steps at all depths.
+fn count_steps(steps: &[(KeyspaceId, TxnStep)]) -> usize {
+    let mut count = steps.len();
+    for inner in steps.iter().filter_map(|(_, step)| step.nested()) {
+        inner.for_each_step(|_| count += 1);
+    }
+    count
 }
 
 impl Shape {

@@ -200,6 +200,7 @@ impl Coordinator {
 
     /// The call of the request with this number has ended.
     pub fn on_response(&mut self, number: usize, result: Result<ResponseBody, Failure>) {
+        let (result, place) = ResponseBody::split_place(result);
         let reply = match (self.phase, result) {
             (Phase::Asking, result) => match recorded_reply(result) {
                 Ok(None) => Err(moved()),
@@ -236,7 +237,7 @@ impl Coordinator {
                     self.unresolved.retain(|part| Some(part) != self.resolving.get(number));
                 }
                 self.queued.extend(match (&mut self.attempt, &mut self.recovery) {
-                    (Some(attempt), _) => attempt.on_reply(number, reply),
+                    (Some(attempt), _) => attempt.on_reply(number, reply, place),
                     (_, Some(recovery)) => recovery.on_reply(reply),
                     (None, None) => Vec::new(),
                 });
@@ -278,7 +279,7 @@ impl Coordinator {
     fn outcome(&self) -> Option<Outcome> {
         let Some(why) = &self.unconfirmed else { return self.attempt.as_ref()?.outcome().cloned() };
         let text = format!("the commit is not confirmed in all keyspaces: {why}");
-        Some(Outcome::Failed(Failure::new(Code::Indeterminate, text)))
+        Some(Outcome::Failed(Failure::new(Code::Indeterminate, text), None))
     }
 
     fn request(&self, Message { number, to, shard, op }: Message) -> Request {

@@ -82,7 +82,7 @@ async fn check_lease(
         },
         Err(failure) => Err(failure),
     };
-    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await;
 }
 
 /// Serves a keepalive without some of its leases.
@@ -130,5 +130,5 @@ async fn filter_response(
         access.filter(&keyspace, &mut body)?;
         Ok(body)
     });
-    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await;
 }

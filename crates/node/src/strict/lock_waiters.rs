@@ -162,7 +162,7 @@ impl LockWaiters {
             }
             observer.credit -= 1;
             let body = Ok(ResponseBody::Observed(leadership.clone()));
-            turn.answers.push(ShardResponse { origin: *origin, id: *call, body });
+            turn.answers.push(ShardResponse { origin: *origin, id: *call, body, place: None });
         }
     }
 
@@ -173,7 +173,7 @@ impl LockWaiters {
         match observer.unsent.take() {
             Some(leadership) => {
                 let body = Ok(ResponseBody::Observed(leadership));
-                turn.answers.push(ShardResponse { origin, id: call, body });
+                turn.answers.push(ShardResponse { origin, id: call, body, place: None });
             }
             None => observer.credit = (observer.credit + 1).min(WATCH_CREDIT),
         }

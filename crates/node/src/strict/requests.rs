@@ -21,8 +21,8 @@ use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, INTENT_BYTES_MAX, IntentOp, KeyEnd,
-    LeaseOp, LockOp, Op, Proposer, StepTarget, StreamOp, StreamStep, Target, TxnOp, Wait,
-    stream_home,
+    LeaseOp, LockOp, Op, Place, Proposer, Reply, StepTarget, StreamOp, StreamStep, Target, TxnOp,
+    TxnStep, Wait, stream_home,
 };
 use bytes::Bytes;
 
@@ -93,7 +93,9 @@ impl Replica {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, user.as_deref(), &failure, turn);
-            turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
+            let place = self.refused_step(&request.body, &failure, turn);
+            let reply = stored.unwrap_or(Reply::Failed(failure).at(place));
+            turn.answers.push(caller.answer(Ok(ResponseBody::Command(reply))));
             return;
         }
         self.load.on_request(&request.body);
@@ -522,23 +524,32 @@ impl Replica {
         for compare in &txn.compares {
             self.check_range(&compare.key, &compare.end)?;
         }
-        for step in txn.own_steps() {
-            match step.describe().target {
-                StepTarget::Set(key) => {
-                    let value_bytes = step.describe().added_bytes.map_or(0, |all| all - key.len());
-                    self.check_put(key, value_bytes, turn)?;
-                }
-                StepTarget::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
-                StepTarget::Range(query) => self.check_range(&query.start, &query.end)?,
-                StepTarget::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,
-                StepTarget::Stream(StreamStep::Publish { stream, message }) => {
-                    self.check_stream(stream)?;
-                    message.check_key()?;
-                }
-                StepTarget::Stream(step) => self.check_stream(step.stream())?,
+        txn.own_steps().try_for_each(|step| self.check_step(step, depth, turn))
+    }
+
+    fn check_step(&self, step: &TxnStep, depth: u32, turn: &TurnContext) -> Result<(), Failure> {
+        match step.describe().target {
+            StepTarget::Set(key) => {
+                let value_bytes = step.describe().added_bytes.map_or(0, |all| all - key.len());
+                self.check_put(key, value_bytes, turn)
             }
+            StepTarget::Delete(delete) => self.check_range(&delete.key, &delete.end),
+            StepTarget::Range(query) => self.check_range(&query.start, &query.end),
+            StepTarget::Txn(inner) => self.check_txn(inner, depth + 1, turn),
+            StepTarget::Stream(StreamStep::Publish { stream, message }) => {
+                self.check_stream(stream)?;
+                message.check_key()
+            }
+            StepTarget::Stream(step) => self.check_stream(step.stream()),
         }
-        Ok(())
+    }
+
+    /// Returns the step whose check has kept a request from being admitted.
+    fn refused_step(&self, body: &RequestBody, why: &Failure, turn: &TurnContext) -> Option<Place> {
+        let RequestBody::Command(Command { op, .. }) = body else { return None };
+        let (Target::Txn(txn) | Target::Part(txn)) = op.describe().target else { return None };
+        let is_refused = |step: &_| self.check_step(step, 1, turn).is_err_and(|it| it == *why);
+        txn.place_of(|step| step.nested().is_none() && is_refused(step))
     }
 
     /// A stream is in the shard that holds its name as a key.

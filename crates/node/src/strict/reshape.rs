@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
 use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
-use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
+use atoll_cluster::{RequestBody, StreamQuery};
 use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, OwnWork, Reply, Target};
 
 use super::replica::Replica;
@@ -148,7 +148,7 @@ impl Replica {
         user: Option<&str>,
         refusal: &Failure,
         turn: &TurnContext,
-    ) -> Option<Result<ResponseBody, Failure>> {
+    ) -> Option<Reply> {
         let RequestBody::Command(Command { id: Some(id), op }) = body else { return None };
         let has_many_keys = matches!(op, Op::Guarded(_))
             || matches!(op.describe().target, Target::Txn(_) | Target::Delete(_));
@@ -158,10 +158,7 @@ impl Replica {
         let stored =
             self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user).transpose()?;
         let unknown = |error| Reply::Failed(Failure::new(Code::Indeterminate, text_of(&error)));
-        Some(match stored.map_or_else(unknown, |reply| op.reply_to_retry(reply)) {
-            Reply::Failed(failure) => Err(failure),
-            reply => Ok(ResponseBody::Command(reply)),
-        })
+        Some(stored.map_or_else(unknown, |reply| op.reply_to_retry(reply)))
     }
 
     /// A split or a step of a merge was applied in this turn.

@@ -392,15 +392,10 @@ pub(crate) fn hold_replies(
         if caller.id == EXPIRED {
             continue;
         }
-        let body = match reply {
-            Reply::Failed(failure) => Err(failure),
-            Reply::Lock(LockReply::Queued { claim }) => {
-                lock_waiters.wait(claim, caller);
-                continue;
-            }
-            reply => Ok(ResponseBody::Command(reply)),
-        };
-        turn.held.push(caller.answer(body));
+        match reply {
+            Reply::Lock(LockReply::Queued { claim }) => lock_waiters.wait(claim, caller),
+            reply => turn.held.push(caller.answer(Ok(ResponseBody::Command(reply)))),
+        }
     }
     deleters
 }

@@ -136,7 +136,6 @@ impl Expected {
 
     fn on_reply(&self, change: Change, reply: &Reply) {
         let (deleted, verb) = match reply {
-            Reply::Failed(_) => return,
             Reply::Delete { deleted, .. } | Reply::Lease(LeaseReply::Ended { deleted, .. }) => {
                 (*deleted, "deleted")
             }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use atoll_base::ShardId;
 use atoll_client::observer::Response;
-use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{Command, Op, Reply};
+use atoll_cluster::RequestBody;
+use atoll_state_machine::{Command, Op};
 use bytes::Bytes;
 
 use super::clients::Api;
@@ -84,12 +84,7 @@ impl KeyCallCounter {
     /// the last call that ended at `now`.
     #[inline]
     pub fn add(&mut self, call: KeyCall, response: &Response, now: Instant) -> Option<Box<Record>> {
-        let body = match response {
-            Err(_) | Ok(ResponseBody::Command(Reply::Failed(_))) => {
-                return Some(call.into_record());
-            }
-            Ok(body) => body,
-        };
+        let Ok(body) = response else { return Some(call.into_record()) };
         let KeyCall { requester, began, is_put, .. } = &call;
         let (diagnostics, bytes) = (&requester.diagnostics, call.bytes + body.size());
         match &mut self.group {

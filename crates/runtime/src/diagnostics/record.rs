@@ -76,9 +76,7 @@ impl Work {
             apply.saturating_add(stages.apply_us),
         ];
         self.failure = match response {
-            Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => {
-                Some(failure.code.name())
-            }
+            Err(failure) => Some(failure.code.name()),
             Ok(ResponseBody::Command(Reply::Pull(PullReply::Removed { count, .. }))) => {
                 self.purged_messages += count;
                 None

@@ -351,7 +351,11 @@ mod tests {
         let names = StreamQueryResponse::Names(vec![vec![0; CALLER_BYTES_MAX / 2].into()]);
         let body = Ok(ResponseBody::Stream(names));
         let admit = |caller| {
-            let mut all = vec![ShardResponse { origin: CallerId(1), id: 1, body: body.clone() }; 3];
+            let mut all =
+                vec![
+                    ShardResponse { origin: CallerId(1), id: 1, body: body.clone(), place: None };
+                    3
+                ];
             (
                 ResponseMemory::admit(&mut all, caller),
                 all.iter().filter(|it| it.body.is_ok()).count(),

@@ -344,7 +344,7 @@ impl LocalCaller {
         self.next += 1;
         let deadline = self.ctx.now().after(timeout);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
-        let failed = |failure| ShardResponse { origin, id, body: Err(failure) };
+        let failed = |failure| ShardResponse { origin, id, body: Err(failure), place: None };
         if let Err(failure) = self.ctx.submit(vec![request]) {
             return failed(failure);
         }

@@ -36,7 +36,12 @@ impl InProcessNode for InProcessEndpoint {
             // Delivered events return credits to their watches.
             ctx.credit(credits.collect());
             let stages = batch.stages.iter().map(as_reply);
-            batch.answers.extend(stages.map(|(id, body)| ShardResponse { origin, id, body }));
+            batch.answers.extend(stages.map(|(id, body)| ShardResponse {
+                origin,
+                id,
+                body,
+                place: None,
+            }));
             batch.answers
         });
         // Only the node holds a sender, so that the queue closes when it disconnects.

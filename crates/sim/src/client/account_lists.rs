@@ -62,7 +62,7 @@ impl AccountLists {
         let Some((_, append)) = self.appends.get_mut(&called) else { return };
         append.ended = match outcome {
             Outcome::Done { succeeded: true, .. } => Ended::Done(now),
-            Outcome::Failed(failure) if failure.happened != Happened::No => Ended::Unknown,
+            Outcome::Failed(failure, _) if failure.happened != Happened::No => Ended::Unknown,
             _ => Ended::Refused,
         };
     }

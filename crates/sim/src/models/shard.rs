@@ -28,6 +28,6 @@ impl Shard {
         batch.apply(&entry, &mut replies).expect("an entry is applied");
         let applied = batch.finish().expect("a batch is finished");
         self.engine.write(applied.writes).expect("the engine has no faults");
-        (replies.remove(0), applied.events)
+        (replies.remove(0).without_place(), applied.events)
     }
 }

@@ -118,7 +118,7 @@ impl Timeline {
     }
 
     pub(crate) fn on_response(&mut self, delivery: Delivery, response: &ShardResponse) {
-        let ShardResponse { origin, id, body } = response;
+        let ShardResponse { origin, id, body, .. } = response;
         let shard = self.shards.get(&(*origin, *id)).copied().unwrap_or_default();
         let text = format!("call {}.{id} {}", origin.0, text::response(body));
         self.on_message(delivery, shard, Kind::Client, &text);

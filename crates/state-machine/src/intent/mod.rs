@@ -396,7 +396,7 @@ impl ApplyBatch<'_> {
         let decision = self.outcome(id.into());
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
-            Admission::Known(Reply::Failed(failure))
+            Admission::Known(Reply::Failed(failure) | Reply::FailedAt(failure, _))
                 if (failure.happened == Happened::No || decision.is_some())
                     && !matches!(Refusal::of(&failure), Some(Refusal::IdReused { .. })) =>
             {

@@ -47,7 +47,7 @@ impl KvBatch<'_> {
         let meter = Meter::new(VISITED_BYTES_MAX);
         let mut steps = Vec::new();
         let checked = self.select(txn, &meter, &mut steps);
-        let checked = checked.and_then(|()| self.try_steps(&steps, &meter));
+        let checked = checked.and_then(|()| self.try_steps(txn, &steps, &meter));
         self.overlay.charge(meter.bytes());
         // A range without keys takes a seek, which the meter does not see.
         self.overlay.charge_work(PAIR_BYTES * count_ranges(txn), self.counters.rules);
@@ -90,7 +90,7 @@ impl KvBatch<'_> {
         Ok(found)
     }
 
-    fn try_steps(&self, steps: &[&TxnStep], meter: &Meter) -> Result<(), Stop> {
+    fn try_steps(&self, txn: &TxnOp, steps: &[&TxnStep], meter: &Meter) -> Result<(), Stop> {
         // Only ranges see earlier steps: no step writes a key that another one has put.
         let last_range = steps.iter().rposition(|step| matches!(step, TxnStep::Range(_)));
         let mut scratch = Scratch { below: &self.overlay, changes: ChangeSet::default() };
@@ -106,7 +106,7 @@ impl KvBatch<'_> {
                     self.try_put(put, meter, &mut sizes, changes)?
                 }
                 TxnStep::Increment(increment) => {
-                    let put = self.sum_of(increment)?.put;
+                    let put = self.sum_of(increment).inspect_err(|_| self.blame(txn, step))?.put;
                     sizes.returned += (put.key.len() + put.value.len()) as u64;
                     self.try_put(&put, meter, &mut sizes, changes)?;
                 }

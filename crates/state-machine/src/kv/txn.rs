@@ -53,9 +53,9 @@ enum ChosenStep<'t> {
     Txn(Chosen<'t>),
 }
 
-impl Chosen<'_> {
+impl<'t> Chosen<'t> {
     /// Calls `each` for the steps in order, nested ones included, until one fails.
-    fn for_each(&self, each: &mut impl FnMut(&TxnStep) -> Result<(), Stop>) -> Result<(), Stop> {
+    fn for_each(&self, each: &mut impl FnMut(&'t TxnStep) -> Result<(), Stop>) -> Result<(), Stop> {
         self.steps.iter().try_for_each(|step| match step {
             ChosenStep::Plain(step) => each(step),
             ChosenStep::Txn(inner) => inner.for_each(each),
@@ -68,7 +68,7 @@ impl KvBatch<'_> {
         self.check_form(&txn)?;
         let mut looked_up = LookedUp::default();
         let chosen = self.choose(&txn, &mut looked_up)?;
-        self.check_chosen(&chosen)?;
+        self.check_chosen(&txn, &chosen)?;
         let mut changes = self.changes();
         // A read meets a lost value here only if it is the one step; `check_budget` runs all others.
         let results = self.do_steps(&chosen, &mut looked_up, &mut changes).map_err(|error| {
@@ -86,7 +86,7 @@ impl KvBatch<'_> {
         if !chosen.succeeded {
             return Ok(None);
         }
-        self.check_chosen(&chosen)?;
+        self.check_chosen(part, &chosen)?;
         self.preview(&part.then).map(Some).map_err(Stop::refuse_if_lost)
     }
 
@@ -124,11 +124,14 @@ impl KvBatch<'_> {
     }
 
     /// Returns the stream steps of the chosen branches, in order.
-    pub(crate) fn chosen_stream_steps(&self, txn: &TxnOp) -> Result<Vec<StreamStep>, Stop> {
+    pub(crate) fn chosen_stream_steps<'t>(
+        &self,
+        txn: &'t TxnOp,
+    ) -> Result<Vec<&'t StreamStep>, Stop> {
         let mut all = Vec::new();
         self.check_budget(txn)?;
         self.choose(txn, &mut LookedUp::default())?.for_each(&mut |step| {
-            all.extend(step.on_stream().cloned());
+            all.extend(step.on_stream());
             Ok(())
         })?;
         Ok(all)
@@ -183,9 +186,15 @@ impl KvBatch<'_> {
 
     /// Validates the chosen steps. All puts go first, nested ones included, so that a request with
     /// two errors gets the same one as from etcd.
-    fn check_chosen(&self, chosen: &Chosen<'_>) -> Result<(), Stop> {
-        chosen.for_each(&mut |step| self.check_put_step(step))?;
-        chosen.for_each(&mut |step| self.check_other_step(step))
+    fn check_chosen(&self, txn: &TxnOp, chosen: &Chosen<'_>) -> Result<(), Stop> {
+        let note = |step| self.blame(txn, step);
+        chosen.for_each(&mut |step| self.check_put_step(step).inspect_err(|_| note(step)))?;
+        chosen.for_each(&mut |step| self.check_other_step(step).inspect_err(|_| note(step)))
+    }
+
+    /// Notes that this very step of `txn` is refused, and not another one that equals it.
+    pub(super) fn blame(&self, txn: &TxnOp, step: &TxnStep) {
+        self.refused_at.set(txn.place_of(|it| std::ptr::eq(it, step)));
     }
 
     fn check_put_step(&self, step: &TxnStep) -> Result<(), Stop> {

@@ -52,6 +52,8 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) overlay: Overlay<'a>,
     pub(crate) change_writer: ChangeWriter,
     pub(crate) events: Vec<Event>,
+    /// Set where a guard or step of the current command is refused.
+    pub(crate) refused_at: Cell<Option<atoll_api::Place>>,
     pub(crate) lost_previous: Cell<LostPrevious>,
     pub(crate) own_work: OwnWorkState,
     /// The user of the command that is being applied, if it has a share.

@@ -61,7 +61,7 @@ impl Kept {
     }
 
     fn is_refusal(&self) -> bool {
-        matches!(self, Self::Encoded(_)) && matches!(self.reply(), Reply::Failed(_))
+        matches!(self, Self::Encoded(_)) && matches!(self.reply().without_place(), Reply::Failed(_))
     }
 
     fn reply(&self) -> Reply {

@@ -13,12 +13,15 @@ use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
 use super::consumers::consumer::State;
-use super::messages::publish::Encoded;
+use super::messages::publish::{Encoded, check_messages};
 use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+
+/// The offsets that messages will get, by stream.
+type Offsets = BTreeMap<Bytes, std::vec::IntoIter<Appended>>;
 
 impl ApplyBatch<'_> {
     pub(crate) fn txn(&mut self, txn: TxnOp) -> Result<Reply, Stop> {
@@ -26,8 +29,8 @@ impl ApplyBatch<'_> {
             return self.kv.txn(txn);
         }
         let steps = self.kv.chosen_stream_steps(&txn)?;
-        let (_, streams, step) = self.tables();
-        streams.check_steps(&steps, &step)?;
+        self.check_stream_steps(&txn, &steps)?;
+        let steps = Vec::from_iter(steps.into_iter().cloned());
         let mut reply = self.kv.txn(txn)?;
         let (_, streams, mut step) = self.tables();
         let mut done = Vec::with_capacity(steps.len());
@@ -48,9 +51,8 @@ impl ApplyBatch<'_> {
         part: &mut TxnOp,
         results: &mut [TxnResult],
     ) -> Result<BTreeSet<LeaseId>, Stop> {
-        let steps = Vec::from_iter(part.then.iter().filter_map(TxnStep::on_stream).cloned());
-        let (_, streams, step) = self.tables();
-        let mut offsets = streams.check_steps(&steps, &step)?;
+        let steps = Vec::from_iter(part.then.iter().filter_map(TxnStep::on_stream));
+        let mut offsets = self.check_stream_steps(part, &steps)?;
         let (mut replies, mut workers) = (Vec::new(), BTreeSet::new());
         part.then.retain(|step| match step.on_stream() {
             Some(StreamStep::Publish { stream, .. }) => {
@@ -60,13 +62,22 @@ impl ApplyBatch<'_> {
             }
             Some(StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. }) => {
                 replies.push(StreamReply::Done);
-                workers.extend(streams.lease_of(delivery));
+                workers.extend(self.streams.lease_of(delivery));
                 true
             }
             None => true,
         });
         fill(results, &mut replies.into_iter());
         Ok(workers)
+    }
+
+    fn check_stream_steps(&mut self, txn: &TxnOp, steps: &[&StreamStep]) -> Result<Offsets, Stop> {
+        let (_, streams, step) = self.tables();
+        let mut at = 0;
+        streams.check_steps(steps, &mut at, &step).inspect_err(|_| {
+            let is_refused = |it: &StreamStep| std::ptr::eq(it, steps[at]);
+            self.kv.refused_at.set(txn.place_of(|it| it.on_stream().is_some_and(is_refused)));
+        })
     }
 
     /// Applies the stream steps of a committed part. No limit is checked again.
@@ -99,21 +110,23 @@ fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>)
 }
 
 impl StreamTable {
-    /// Validates all steps before any runs. Returns the offsets that the messages will get, by
-    /// stream.
+    /// Validates all steps before any runs, and leaves `at` at the refused one. The publishes to one
+    /// stream are checked together, so that is the first of them, unless one is invalid by itself.
     fn check_steps(
         &self,
-        steps: &[StreamStep],
+        steps: &[&StreamStep],
+        at: &mut usize,
         step: &Step<'_, '_>,
-    ) -> Result<BTreeMap<Bytes, std::vec::IntoIter<Appended>>, Stop> {
-        let mut published: BTreeMap<&Bytes, Vec<NewMessage>> = BTreeMap::new();
+    ) -> Result<Offsets, Stop> {
+        let mut published: BTreeMap<&Bytes, (Vec<usize>, Vec<NewMessage>)> = BTreeMap::new();
         let mut acknowledged = BTreeSet::new();
-        for one in steps {
+        for (number, one) in steps.iter().enumerate() {
+            *at = number;
             check_length("stream name", one.stream())?;
             crate::kv::check_holds(step.scope, &stream_home(one.stream()))?;
             match one {
                 StreamStep::Publish { stream, message } => {
-                    published.entry(stream).or_default().push(message.clone());
+                    published.entry(stream).or_default().extend([(number, message.clone())]);
                 }
                 StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
                     self.check_held(delivery)?;
@@ -125,8 +138,10 @@ impl StreamTable {
             }
         }
         let mut offsets = BTreeMap::new();
-        for (stream, messages) in published {
-            let (appended, _) = self.prepare(stream, &messages, step)?;
+        for (stream, (numbers, messages)) in published {
+            let is_invalid = |it| check_messages(std::iter::once(it)).is_err();
+            let note = |_: &_| *at = numbers[messages.iter().position(is_invalid).unwrap_or(0)];
+            let (appended, _) = self.prepare(stream, &messages, step).inspect_err(note)?;
             offsets.insert(stream.clone(), appended.into_iter());
         }
         Ok(offsets)

@@ -34,7 +34,7 @@ fn read_all() -> TxnStep {
 }
 
 fn code(reply: &Reply) -> Option<Code> {
-    if let Reply::Failed(failure) = reply { Some(failure.code) } else { None }
+    if let Reply::Failed(it) | Reply::FailedAt(it, _) = reply { Some(it.code) } else { None }
 }
 
 #[test]

@@ -18,6 +18,7 @@ mod merge;
 mod message_ids;
 mod old_revisions;
 mod past;
+mod places;
 mod pull;
 mod replicas;
 mod retention;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{IntentReply, LockReply, Reply};
+use atoll_api::{IntentReply, LockReply, Place, Reply};
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term};
 use atoll_cluster::{ConfirmedMembers, FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_wire::v1 as pb;
@@ -34,10 +34,9 @@ use crate::status::{decode_failure, encode_failure};
 /// Encodes a response.
 #[must_use]
 pub fn encode_answer(answer: ShardResponse) -> pb::Response {
-    let body = answer
-        .body
-        .and_then(encode_body)
-        .unwrap_or_else(|failure| pb::response::Body::Failure(encode_failure(&failure)));
+    let place = answer.place.map(Place::encode);
+    let failed = |it| pb::response::Body::Failure(pb::Failure { place, ..encode_failure(&it) });
+    let body = answer.body.and_then(encode_body).unwrap_or_else(failed);
     pb::Response { id: answer.id, body: Some(body) }
 }
 
@@ -128,7 +127,10 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Failure::new(Code::Internal, format!("response to call {id} has a missing or unknown body"))
     })?;
     Ok(match body {
-        Body::Failure(failure) => return Err(decode_failure(failure)),
+        Body::Failure(failure) => {
+            let place = failure.place.map(Place::decode);
+            ResponseBody::join_place(Err(decode_failure(failure)), place)?
+        }
         Body::Put(put) => ResponseBody::Command(decode_put_reply(put)),
         Body::Delete(delete) => ResponseBody::Command(decode_delete_reply(delete)),
         Body::Txn(txn) => ResponseBody::Command(decode_txn_reply(txn)?),

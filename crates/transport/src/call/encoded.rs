@@ -39,7 +39,7 @@ pub(super) fn decode_command(encoded: Bytes) -> Result<Command, Failure> {
 
 pub(super) fn decode_reply(encoded: Bytes) -> Result<Reply, Failure> {
     match decode("reply", encoded, Reply::decode, Code::Internal)? {
-        Reply::Failed(failure) => Err(failure),
+        Reply::Failed(failure) | Reply::FailedAt(failure, _) => Err(failure),
         reply => Ok(reply),
     }
 }

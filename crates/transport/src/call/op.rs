@@ -304,7 +304,7 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
         }
         Reply::Stream(reply) => Body::Stream(stream::encode_reply(reply)),
         Reply::Pull(reply) => Body::Stream(super::pull::encode_reply(&reply)),
-        Reply::Failed(failure) => return Err(failure),
+        Reply::Failed(failure) | Reply::FailedAt(failure, _) => return Err(failure),
         // Replies that are newer than format 3.
         reply => Body::EncodedReply(super::encoded::encode(|w| reply.encode(w))),
     })

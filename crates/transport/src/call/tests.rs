@@ -483,8 +483,12 @@ fn coordinated() -> Vec<ResponseBody> {
 #[test]
 fn responses_round_trip() {
     for body in answers() {
-        let wire =
-            encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body.clone()) });
+        let wire = encode_answer(ShardResponse {
+            origin: CallerId(1),
+            id: 5,
+            body: Ok(body.clone()),
+            place: None,
+        });
         let wire = pb::Response::decode(Bytes::from(wire.encode_to_vec())).unwrap();
         let (id, back) = decode_answer(wire);
         assert_eq!(id, 5);
@@ -530,7 +534,8 @@ fn fuzz_calls_and_answers() {
         .into_iter()
         .map(|body| encode_call(request(body), Time::ZERO).unwrap().encode_to_vec());
     let answers = answers().into_iter().map(|body| {
-        encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body) }).encode_to_vec()
+        encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body), place: None })
+            .encode_to_vec()
     });
     atoll_fuzz::check_mutations(20_000, calls, |bytes| {
         decode_call(pb::Call::decode(bytes).ok()?, CallerId(1), Time::ZERO).ok()

@@ -348,7 +348,7 @@ impl State {
         body: Result<ResponseBody, Failure>,
     ) {
         if let Some(sender) = self.origins.get(&(node, origin)) {
-            let _ = sender.try_send(vec![ShardResponse { origin, id, body }]);
+            let _ = sender.try_send(vec![ShardResponse { origin, id, body, place: None }]);
         }
     }
 
@@ -430,7 +430,7 @@ impl State {
             return self.respond(node, origin, id, Err(failure));
         }
         let body = match self.apply(shard, command) {
-            Reply::Failed(failure) => Err(failure),
+            Reply::Failed(failure) | Reply::FailedAt(failure, _) => Err(failure),
             Reply::Lock(LockReply::Queued { claim }) => {
                 self.wait(shard, claim, (node, origin, id));
                 match fault {

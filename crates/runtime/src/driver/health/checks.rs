@@ -135,7 +135,8 @@ impl NodeContext {
     pub(crate) fn answer_health(&self, requests: &mut Vec<ShardRequest>) {
         for request in requests.extract_if(.., |it| matches!(it.body, RequestBody::NodeHealth)) {
             let body = Ok(ResponseBody::NodeHealth(self.node_health()));
-            let response = ShardResponse { origin: request.origin, id: request.id, body };
+            let response =
+                ShardResponse { origin: request.origin, id: request.id, body, place: None };
             self.origins
                 .route(&mut vec![response], Vec::new())
                 .into_iter()

@@ -41,7 +41,7 @@ impl NodeContext {
         let mut responses = Vec::new();
         for it in requests.extract_if(.., |it| is_about_quotas(it)) {
             let body = Ok(ResponseBody::Quota(self.answer_quota_request(&it)));
-            responses.push(ShardResponse { origin: it.origin, id: it.id, body });
+            responses.push(ShardResponse { origin: it.origin, id: it.id, body, place: None });
         }
         let mut limiter = lock(&self.quotas.limiter);
         let now = self.now();
@@ -51,7 +51,12 @@ impl NodeContext {
                 Code::DiskFull => self.metrics.byte_quota_refusals.inc(),
                 _ => self.metrics.rate_quota_refusals.inc(),
             };
-            responses.push(ShardResponse { origin: it.origin, id: it.id, body: Err(failure) });
+            responses.push(ShardResponse {
+                origin: it.origin,
+                id: it.id,
+                body: Err(failure),
+                place: None,
+            });
             false
         });
         drop(limiter);

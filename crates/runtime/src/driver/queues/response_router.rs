@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     fn answer(origin: CallerId, id: u64) -> ShardResponse {
-        ShardResponse { origin, id, body: Ok(ResponseBody::Transferred) }
+        ShardResponse { origin, id, body: Ok(ResponseBody::Transferred), place: None }
     }
 
     #[test]

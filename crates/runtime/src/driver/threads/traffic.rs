@@ -109,7 +109,8 @@ mod tests {
         };
         let requests = [(1, RequestBody::Status), (2, get.clone()), (3, get)].map(request);
         log.on_inputs(&[Input::Requests(requests.into())], start);
-        let response = |id| ShardResponse { origin, id, body: Ok(ResponseBody::Transferred) };
+        let response =
+            |id| ShardResponse { origin, id, body: Ok(ResponseBody::Transferred), place: None };
         let (now, wall) = (start + Duration::from_micros(900), Timestamp(50_000));
         log.on_responses(&[1, 2, 3].map(response), now, wall);
         assert_eq!(log.recent(wall), [Traffic::new(10, 1024, 2)]);

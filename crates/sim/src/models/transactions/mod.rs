@@ -376,7 +376,7 @@ impl Txn {
             }
             (Outcome::Done { succeeded, .. }, None) => !*succeeded && self.op.otherwise.is_empty(),
             (Outcome::Repeat(_), expected) => expected.is_none(),
-            (Outcome::Failed(failure), expected) => {
+            (Outcome::Failed(failure, _), expected) => {
                 failure.code == Code::DeadlineExceeded
                     && (failure.happened == Happened::Maybe || expected.is_none())
             }

@@ -52,6 +52,11 @@ impl Replica {
 
     /// Applies entries in one engine batch.
     pub(crate) fn apply(&mut self, entries: &[Entry]) -> (Vec<Reply>, Vec<Event>) {
+        let (replies, events) = self.apply_with_places(entries);
+        (replies.into_iter().map(Reply::without_place).collect(), events)
+    }
+
+    pub(crate) fn apply_with_places(&mut self, entries: &[Entry]) -> (Vec<Reply>, Vec<Event>) {
         let mut replies = Vec::new();
         let mut batch = self.state_machine.begin(&self.engine);
         for entry in entries {
