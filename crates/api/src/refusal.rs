@@ -5,27 +5,27 @@
 //! and nodes match the codes and texts below: never change one.
 //!
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
-//! recognized only by its code and its whole text, and only its first field may contain spaces.
-//! Refusals with several such fields are not parsed: [`cause`] looks for their fixed words.
+//! recognized only by its code and its whole text, and only its first name may contain spaces.
 
 use std::fmt;
 
 use atoll_base::{Code, Failure, Happened};
 
-use crate::{DeliveryId, Guard};
+use crate::Guard;
 
 /// The text before a transaction's ticket, at the end of a failure's text.
 const TICKET_MARKER: &str = "; outcome unknown, ticket ";
 
-/// The beginning of every refusal of a guard whose lock is lost.
-const GUARD_REFUSED: &str = "guard refused: lock ";
-const NOT_HELD: &str = " is not held with token ";
+/// The beginning of the text of a call that has run out of time. A refusal follows the first colon.
+pub const DEADLINE_PASSED: &str = "deadline passed after";
 
 /// Declares the refusals. The fields of each must be in the order in which its text has them.
+/// The name after an arrow is the refusal's [`cause`].
 macro_rules! refusals {
     ($(
         $(#[$doc:meta])*
-        $name:ident $({ $($field:ident: $type:ty),* })? = $code:ident, $text:literal;
+        $name:ident $({ $($field:ident: $type:ty),* })? = $code:ident, $text:literal
+            $(=> $cause:literal)?;
     )*) => {
         /// The reason of a [`Failure`]. Names are given as the text shows them, after any escaping.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,11 +39,22 @@ macro_rules! refusals {
             /// Returns the reason of a failure, if it is one of these.
             #[must_use]
             pub fn of(failure: &'a Failure) -> Option<Self> {
+                Self::parse(failure.code, &failure.message)
+            }
+
+            fn parse(code: Code, text: &'a str) -> Option<Self> {
                 None$(.or_else(|| {
-                    let text = (failure.code == Code::$code).then_some(&failure.message)?;
-                    let [$($($field),*)?] = fields($text, text)?[..] else { return None };
+                    let text = (code == Code::$code).then_some(text)?;
+                    let types = &[$($(stringify!($type)),*)?];
+                    let [$($($field),*)?] = fields($text, types, text)?[..] else { return None };
                     Some(Self::$name $({ $($field: Field::parse($field)?),* })?)
                 }))*
+            }
+
+            fn cause(self) -> Option<&'static str> {
+                match self {
+                    $(Self::$name { .. } => [$($cause)?].first().copied(),)*
+                }
             }
 
             fn code_and_template(self) -> (Code, &'static str) {
@@ -70,23 +81,26 @@ macro_rules! refusals {
 
 refusals! {
     /// A put with `ignore_value` or `ignore_lease` found no key.
-    KeyNotFound = NotFound, "key not found";
+    KeyNotFound = NotFound, "key not found" => "key_not_found";
     /// A transaction sets a key twice, or sets and deletes it.
-    DuplicateKey = InvalidArgument, "duplicate key given in txn request";
+    DuplicateKey = InvalidArgument, "duplicate key given in txn request" => "duplicate_key";
     /// An increment would pass its `min` or `max`. The text has no number of the key, because whoever
     /// knows a command's id can get its stored refusal.
     OutOfBounds { key: &'a str, amount: i64, bound: i64 } = PreconditionFailed,
-        "increment of key {key} refused: adding {amount} would pass the bound {bound}";
+        "increment of key {key} refused: adding {amount} would pass the bound {bound}"
+        => "out_of_bounds";
     /// The result of an increment does not fit its type.
     Overflow { key: &'a str, amount: i64 } = PreconditionFailed,
-        "increment of key {key} refused: adding {amount} would overflow a signed 64-bit number";
+        "increment of key {key} refused: adding {amount} would overflow a signed 64-bit number"
+        => "overflow";
     /// An increment has found a value that it can't read.
     NotANumber { key: &'a str } = PreconditionFailed,
-        "increment refused: the value of key {key} is not a whole decimal number of 64 bits";
+        "increment refused: the value of key {key} is not a whole decimal number of 64 bits"
+        => "not_a_number";
     /// A request has the command id of an earlier one, and other content.
     IdReused { sequence: u64, client: u64 } = InvalidArgument,
         "request {sequence} of client {client} was sent before with other content: use a new \
-         sequence";
+         sequence" => "id_reused";
     /// The cluster's format is too old for a key that expires without a lease.
     /// [`ClusterFormat::require`](atoll_base::ClusterFormat::require) writes the same text.
     ExpiryNeedsUpgrade { format: u64 } = PreconditionFailed,
@@ -96,13 +110,37 @@ refusals! {
     DamagedVersion { key: &'a str, revision: u64 } = Damaged,
         "the value of key \"{key}\" is damaged at revision {revision}";
     /// The lease does not exist.
-    LeaseNotFound { lease: u64 } = NotFound, "requested lease not found: lease {lease}";
+    LeaseNotFound { lease: u64 } = NotFound, "requested lease not found: lease {lease}"
+        => "lease_not_found";
     /// The lease holds something for which the user has no permission.
     ForeignLease { user: &'a str, action: &'a str, lease: u64, keyspace: &'a str } =
         PermissionDenied,
         "call refused: user {user} has no {action} permission for the keys, locks or streams of \
          lease {lease} in keyspace {keyspace}";
+    /// The lease of a request that waited for a lock has ended.
+    SessionLost { request: u64, session: u64, lock: &'a str } = NotFound,
+        "request {request} of session {session} for lock {lock} lost its session"
+        => "lease_not_found";
+    /// A guard's lock is not held with its token.
+    LockLost { details: &'a str } = PreconditionFailed, "guard refused: lock {details}"
+        => "lock_lost";
+    /// A leaderless keyspace lacks what the request needs.
+    Leaderless { lack: &'a str } = Unsupported,
+        "{lack}; use a keyspace created with --protocol raft or primary-backup" => "leaderless";
 
+    /// The stream does not exist.
+    StreamNotFound { stream: &'a str } = NotFound, "stream {stream} not found"
+        => "stream_not_found";
+    /// The stream is at its limit of bytes or messages.
+    StreamFull { stream: &'a str, count: u64, unit: &'a str, limit: u64 } = Overloaded,
+        "stream {stream} is full: {count} {unit}, limit {limit}" => "stream_full";
+    /// The stream could make room only by removing a message that a consumer needs.
+    StreamBlocked { stream: &'a str, offset: u64 } = Overloaded,
+        "stream {stream} is full: more would remove message {offset} before it is acknowledged"
+        => "stream_full";
+    /// The delivery of an ack or nak has ended.
+    MessageLost { offset: u64, stream: &'a str, token: u64 } = PreconditionFailed,
+        "message {offset} of {stream} is not held with token {token}" => "message_lost";
     /// An ordinary stream can't be created, because a partitioned stream has its name.
     StreamHasPartitions { stream: &'a str } = AlreadyExists,
         "stream {stream} already exists with partitions";
@@ -153,21 +191,24 @@ refusals! {
     /// A login was tried while users are not enabled.
     AuthNotEnabled = PreconditionFailed, "authentication is not enabled";
     /// The name or the password of a login is wrong.
-    LoginFailed = Unauthenticated, "authentication failed, invalid user ID or password";
+    LoginFailed = Unauthenticated, "authentication failed, invalid user ID or password"
+        => "login_failed";
     /// A client without a certificate called a node with TLS and without users.
     CertificateRequired = Unauthenticated,
         "call refused: users are not enabled, so a client certificate is required (tls.crt and \
          tls.key in --tls-dir)";
     /// The caller has to log in again.
-    InvalidToken { cause: &'a str } = Unauthenticated, "invalid auth token: {cause}";
+    InvalidToken { cause: &'a str } = Unauthenticated, "invalid auth token: {cause}"
+        => "invalid_token";
 
     /// A write would add data to a keyspace that has reached its byte quota.
     ByteQuota { keyspace: &'a str, bytes: u64, limit: u64 } = DiskFull,
-        "keyspace {keyspace} is over its byte quota: it has {bytes} bytes, limit {limit}";
+        "keyspace {keyspace} is over its byte quota: it has {bytes} bytes, limit {limit}"
+        => "byte_quota";
     /// A keyspace gets more requests than its rate quota allows.
     RateQuota { keyspace: &'a str, rate: u64, limit: u64 } = Overloaded,
         "keyspace {keyspace} is over its rate quota: it gets {rate} requests per second, limit \
-         {limit}";
+         {limit}" => "rate_quota";
     /// A heavy writer has waited too long for its turn, because a replica's engine lags behind.
     WritesSlowed { node: u64 } = Overloaded,
         "writes are slowed down, because the engine of node {node} lags behind them";
@@ -200,44 +241,27 @@ impl From<Refusal<'_>> for Failure {
 /// The refusal of a guard whose lock is not held with its token. `known` says how the shard knows.
 #[must_use]
 pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
-    Failure::new(Code::PreconditionFailed, format!("{}{known}", guard_heading(guard)))
-}
-
-fn guard_heading(guard: &Guard) -> String {
-    format!("{GUARD_REFUSED}{}, token {} given, ", guard.lock.escape_ascii(), guard.token)
-}
-
-/// The refusal of an ack or nak whose delivery has ended.
-#[must_use]
-pub fn message_lost(DeliveryId { stream, offset, token, .. }: &DeliveryId) -> Failure {
-    let text = format!("message {offset} of {}{NOT_HELD}{token}", stream.escape_ascii());
-    Failure::new(Code::PreconditionFailed, text)
+    let details = &format!("{}, token {} given, {known}", guard.lock.escape_ascii(), guard.token);
+    Refusal::LockLost { details }.into()
 }
 
 /// Returns the name under which the gRPC API reports the reason of a failure, if it has one.
+///
+/// A request that needs a consumer or schedule must pass its `stream`, since the text for a missing
+/// one can also be that for a missing stream with another name.
 #[must_use]
-pub fn cause(failure: &Failure) -> Option<&'static str> {
-    let has = |start, rest| failure.message.starts_with(start) && failure.message.contains(rest);
-    Some(match (Refusal::of(failure), failure.code) {
-        (Some(Refusal::KeyNotFound), _) => "key_not_found",
-        (Some(Refusal::DuplicateKey), _) => "duplicate_key",
-        (Some(Refusal::OutOfBounds { .. }), _) => "out_of_bounds",
-        (Some(Refusal::Overflow { .. }), _) => "overflow",
-        (Some(Refusal::NotANumber { .. }), _) => "not_a_number",
-        (Some(Refusal::IdReused { .. }), _) => "id_reused",
-        (Some(Refusal::LeaseNotFound { .. }), _) => "lease_not_found",
-        (Some(Refusal::ByteQuota { .. }), _) => "byte_quota",
-        (Some(Refusal::RateQuota { .. }), _) => "rate_quota",
-        (Some(Refusal::InvalidToken { .. }), _) => "invalid_token",
-        (Some(Refusal::LoginFailed), _) => "login_failed",
-        (None, Code::PreconditionFailed) if has(GUARD_REFUSED, "") => "lock_lost",
-        (None, Code::PreconditionFailed) if has("message ", NOT_HELD) => "message_lost",
-        (None, Code::NotFound) if has("stream ", " not found") => "stream_not_found",
-        (None, Code::NotFound) if has("request ", " lost its session") => "lease_not_found",
-        (None, Code::Unsupported) if has("", " is leaderless: it has no ") => "leaderless",
-        (None, Code::Overloaded) if has("stream ", " is full: ") => "stream_full",
-        _ => return None,
-    })
+pub fn cause(failure: &Failure, stream: Option<&[u8]>) -> Option<&'static str> {
+    let text = without_ticket(failure);
+    let refusal = match text.strip_prefix(DEADLINE_PASSED) {
+        // Of the refusals with a cause, only those with this code are retried.
+        Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1)?,
+        None => Refusal::parse(failure.code, text)?,
+    };
+    let is_other = |name: &str| stream.is_some_and(|it| it.escape_ascii().ne(name.bytes()));
+    match refusal {
+        Refusal::StreamNotFound { stream } if is_other(stream) => None,
+        refusal => refusal.cause(),
+    }
 }
 
 /// Appends the ticket of a transaction whose outcome is unknown, instead of any other ticket.
@@ -249,9 +273,12 @@ pub fn set_ticket(failure: &mut Failure, new: impl fmt::Display) {
 
 /// Removes the ticket that [`set_ticket`] has appended, if there is one.
 pub fn remove_ticket(failure: &mut Failure) {
-    if let Some(old) = ticket(failure) {
-        failure.message.truncate(failure.message.len() - old.len() - TICKET_MARKER.len());
-    }
+    failure.message.truncate(without_ticket(failure).len());
+}
+
+fn without_ticket(failure: &Failure) -> &str {
+    let appended = ticket(failure).map_or(0, |it| TICKET_MARKER.len() + it.len());
+    &failure.message[..failure.message.len() - appended]
 }
 
 /// Returns the ticket that [`set_ticket`] has appended.
@@ -263,16 +290,24 @@ pub fn ticket(failure: &Failure) -> Option<&str> {
 }
 
 /// Returns the values that the placeholders of `template` have in `text`.
-fn fields<'a>(mut template: &str, mut text: &'a str) -> Option<Vec<&'a str>> {
+fn fields<'a>(mut template: &str, types: &[&str], mut text: &'a str) -> Option<Vec<&'a str>> {
     let mut values = Vec::new();
-    // The search runs from the end, because the first value may contain any part of the template.
+    let numbers = types.iter().take_while(|it| **it == "u64").count();
+    for _ in 0..numbers {
+        let (before, placeholder) = template.split_once('{')?;
+        let rest = text.strip_prefix(before)?;
+        text = rest.trim_start_matches(|it: char| it.is_ascii_digit());
+        template = placeholder.split_once('}')?.1;
+        values.push(&rest[..rest.len() - text.len()]);
+    }
+    // The rest is read from the end, because the first name may contain any part of the template.
     while let Some((before, placeholder)) = template.rsplit_once('{') {
         text = text.strip_suffix(placeholder.split_once('}')?.1)?;
         let start = match before.contains('{') {
             true => text.rfind(' ')? + 1,
             false => text.starts_with(before).then_some(before.len())?,
         };
-        values.insert(0, &text[start..]);
+        values.insert(numbers, &text[start..]);
         (template, text) = (before, &text[..start]);
     }
     (text == template).then_some(values)

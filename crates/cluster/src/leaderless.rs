@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     Expiries, Expiry, KeyEnd, ListPage, ListQuery, RangePage, RangeQuery, Version, Write,
 };
@@ -204,9 +205,5 @@ pub fn only_leaderless(holder: impl Display) -> Failure {
 /// The error for a feature that leaderless keyspaces lack. `holder` names the keyspace or shard.
 #[must_use]
 pub fn unsupported(holder: impl Display, what: &str) -> Failure {
-    let text = format!(
-        "{holder} is leaderless: it has no {what}; use a keyspace created with --protocol raft or \
-         primary-backup"
-    );
-    Failure::new(Code::Unsupported, text)
+    Refusal::Leaderless { lack: &format!("{holder} is leaderless: it has no {what}") }.into()
 }

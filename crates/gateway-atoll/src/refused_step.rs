@@ -3,7 +3,7 @@
 use atoll_base::Failure;
 use atoll_client::TxnTicket;
 use atoll_state_machine::{Place, Refused, TxnOp};
-use atoll_transport::status::{TxnDetails, to_status_with};
+use atoll_transport::status::{Details, to_status_with};
 use tonic::Status;
 
 /// A `TxnRequest`, decoded.
@@ -17,7 +17,7 @@ pub(super) struct Part {
 /// The status of a failure that is about this field of the request, if any.
 pub(super) fn refused_at(failure: &Failure, step: Option<&str>) -> Status {
     let ticket = TxnTicket::of(failure).map(|it| it.to_string());
-    to_status_with(failure, TxnDetails { ticket: ticket.as_deref(), step })
+    to_status_with(failure, Details { ticket: ticket.as_deref(), step, stream: None })
 }
 
 /// The status of a transaction that has failed.

@@ -23,6 +23,7 @@ use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
     encode_stream_info,
 };
+use atoll_transport::status::{Details, to_status_with};
 use atoll_transport::stub::v1::streams_server;
 use atoll_wire::v1 as pb;
 use futures_util::StreamExt;
@@ -51,6 +52,11 @@ const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 fn stopping() -> Status {
     let text = "this node is stopping, retry on another one";
     refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
+}
+
+/// As [`refused`], for a request that needs a consumer or schedule of the stream.
+fn refused_in(stream: &atoll_client::Stream) -> impl Fn(Failure) -> Status {
+    |it| to_status_with(&it, Details { stream: Some(stream.name()), ..Details::default() })
 }
 
 impl streams_server::Streams for Services {
@@ -188,7 +194,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamDeleteConsumerResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.delete_consumer(wire.consumer).await.map_err(refused)?;
+        stream.delete_consumer(wire.consumer).await.map_err(refused_in(&stream))?;
         Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
     }
 
@@ -205,7 +211,7 @@ impl streams_server::Streams for Services {
             }
             None => stream.pause(consumer).await,
         };
-        paused.map(|()| Response::new(pb::StreamPauseResponse {})).map_err(refused)
+        paused.map(|()| Response::new(pb::StreamPauseResponse {})).map_err(refused_in(&stream))
     }
 
     async fn resume(
@@ -213,7 +219,8 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamResumeRequest>,
     ) -> RpcResult<pb::StreamResumeResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        keyspace.stream(wire.stream).resume(wire.consumer).await.map_err(refused)?;
+        let stream = keyspace.stream(wire.stream);
+        stream.resume(wire.consumer).await.map_err(refused_in(&stream))?;
         Ok(Response::new(pb::StreamResumeResponse {}))
     }
 
@@ -245,7 +252,8 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamDeleteScheduleRequest>,
     ) -> RpcResult<pb::StreamDeleteScheduleResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        keyspace.stream(wire.stream).delete_schedule(wire.name).await.map_err(refused)?;
+        let stream = keyspace.stream(wire.stream);
+        stream.delete_schedule(wire.name).await.map_err(refused_in(&stream))?;
         Ok(Response::new(pb::StreamDeleteScheduleResponse {}))
     }
 

@@ -86,23 +86,25 @@ pub fn decode_failure(wire: pb::Failure) -> Failure {
 /// Converts a failure to a gRPC status.
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
-    to_status_with(failure, TxnDetails::default())
+    to_status_with(failure, Details::default())
 }
 
-/// What the error of a transaction says besides its [`Failure`].
+/// What a status needs besides its [`Failure`].
 #[derive(Clone, Copy, Default)]
-pub struct TxnDetails<'a> {
+pub struct Details<'a> {
     /// The ticket, if the outcome is unknown.
     pub ticket: Option<&'a str>,
     /// The refused field of the request, such as `parts[1].then[0]`.
     pub step: Option<&'a str>,
+    /// The stream, as for [`refusal::cause`].
+    pub stream: Option<&'a [u8]>,
 }
 
-/// As [`to_status`], with the details of a transaction.
+/// As [`to_status`], with the details of the request.
 #[must_use]
-pub fn to_status_with(failure: &Failure, TxnDetails { ticket, step }: TxnDetails<'_>) -> Status {
+pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Details<'_>) -> Status {
     let mut detail = encode_failure(failure);
-    let cause = refusal::cause(failure);
+    let cause = refusal::cause(failure, stream);
     detail.cause = cause.unwrap_or_default().to_owned();
     detail.step = step.unwrap_or_default().to_owned();
     let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
@@ -238,7 +240,7 @@ mod tests {
     fn details_tell_the_outcome_and_when_to_retry() {
         let mut failure = Failure::new(Code::DiskFull, "no room");
         failure.retry = Retry::After(Duration::from_millis(250));
-        let txn = TxnDetails { ticket: Some("t1"), step: None };
+        let txn = Details { ticket: Some("t1"), step: None, stream: None };
         let details = to_status_with(&failure, txn).get_error_details();
         let info = details.error_info().unwrap();
         assert_eq!((&*info.reason, &*info.domain), ("DISK_FULL", "atoll"));
@@ -254,7 +256,11 @@ mod tests {
         {
             for ticket in [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))] {
                 let failure = Failure::new(Code::Indeterminate, sign.repeat(length));
-                let txn = TxnDetails { ticket: ticket.as_deref(), step: Some("parts[9].then[99]") };
+                let txn = Details {
+                    ticket: ticket.as_deref(),
+                    step: Some("parts[9].then[99]"),
+                    stream: None,
+                };
                 let status = to_status_with(&failure, txn);
                 let response = status.clone().into_http::<()>();
                 let sizes = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32);

@@ -49,6 +49,43 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
              lease 7 in keyspace app",
         ),
         (
+            SessionLost { request: 1, session: 7, lock: name },
+            NotFound,
+            "request 1 of session 7 for lock NAME lost its session",
+        ),
+        (LockLost { details: name }, PreconditionFailed, "guard refused: lock NAME"),
+        (
+            Leaderless { lack: name },
+            Unsupported,
+            "NAME; use a keyspace created with --protocol raft or primary-backup",
+        ),
+    ]
+    .into_iter()
+    .chain(released_about_streams(name))
+    .chain(released_about_users(name))
+    .chain(released_about_quotas(name))
+    .collect()
+}
+
+fn released_about_streams(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
+    vec![
+        (StreamNotFound { stream: name }, NotFound, "stream NAME not found"),
+        (
+            StreamFull { stream: name, count: 4, unit: "messages", limit: 5 },
+            Overloaded,
+            "stream NAME is full: 4 messages, limit 5",
+        ),
+        (
+            StreamBlocked { stream: name, offset: 3 },
+            Overloaded,
+            "stream NAME is full: more would remove message 3 before it is acknowledged",
+        ),
+        (
+            MessageLost { offset: 3, stream: name, token: 9 },
+            PreconditionFailed,
+            "message 3 of NAME is not held with token 9",
+        ),
+        (
             StreamHasPartitions { stream: name },
             AlreadyExists,
             "stream NAME already exists with partitions",
@@ -65,10 +102,6 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         ),
         (OtherStreamExpected, PreconditionFailed, "expected stream does not match"),
     ]
-    .into_iter()
-    .chain(released_about_users(name))
-    .chain(released_about_quotas(name))
-    .collect()
 }
 
 fn released_about_users(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
@@ -180,14 +213,15 @@ fn every_refusal_is_in_the_released_list() {
 #[test]
 fn a_name_does_not_turn_another_failure_into_a_refusal() {
     let others = [
-        (NotFound, "stream NAME not found"),
+        (NotFound, "request 1 of session 7 no longer waits for lock NAME"),
         (NotFound, "stream NAME was deleted and created again since"),
         (NotFound, "keyspace NAME does not exist"),
         (AlreadyExists, "stream NAME already exists with other options"),
-        (Overloaded, "stream NAME is full: 5 messages, limit 5"),
+        (Overloaded, "stream NAME is being deleted, 5 messages left"),
         (Overloaded, "NAME is removing acknowledged messages: try again"),
         (InvalidArgument, "NAME is deleted with orders"),
-        (PreconditionFailed, "NAME is a semaphore: ask for permits"),
+        (PreconditionFailed, "message 3 of NAME is not in pause 9"),
+        (InvalidArgument, "NAME is a semaphore: ask for permits"),
         (
             PermissionDenied,
             "call refused: user bob has no read permission for \"NAME\" in keyspace app",
@@ -236,19 +270,25 @@ fn a_name_is_no_ticket() {
 fn causes_keep_their_names_whatever_a_user_has_named() {
     for name in ["orders", "stream x not found"] {
         let failures = released(name).into_iter().map(|(refusal, ..)| Failure::from(refusal));
-        let causes: std::collections::BTreeSet<_> = failures.filter_map(|it| cause(&it)).collect();
+        let causes: std::collections::BTreeSet<_> =
+            failures.filter_map(|it| cause(&it, None)).collect();
         let expected = [
             "byte_quota",
             "duplicate_key",
             "id_reused",
             "invalid_token",
             "key_not_found",
+            "leaderless",
             "lease_not_found",
+            "lock_lost",
             "login_failed",
+            "message_lost",
             "not_a_number",
             "out_of_bounds",
             "overflow",
             "rate_quota",
+            "stream_full",
+            "stream_not_found",
         ];
         assert_eq!(causes, expected.into(), "{name}");
     }

@@ -178,8 +178,8 @@ impl Inner {
             return Ok(());
         };
         let lock = guard.lock.escape_ascii();
-        let text = format!("guard refused: lock {lock}, its keyspace was dropped or replaced");
-        Err(Failure::new(Code::PreconditionFailed, text))
+        let details = &format!("{lock}, its keyspace was dropped or replaced");
+        Err(Refusal::LockLost { details }.into())
     }
 
     /// Sends a read or another idempotent request, with retries.

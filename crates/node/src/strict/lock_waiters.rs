@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_base::Retry;
 use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse, WATCH_CREDIT};
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{
     Effect, KeyEnd, Leadership, LeaveReason, LockReply, LockRequestId, LockRequestState, Reply,
     StateMachine, Token,
@@ -231,15 +232,16 @@ impl LockWaiters {
 
 /// The error for a request that left the queue.
 fn left(claim: &LockRequestId, why: LeaveReason) -> Failure {
+    let (session, request) = (claim.session.0, claim.request);
+    let lock = &claim.lock.escape_ascii().to_string();
     let (code, reason) = match why {
         LeaveReason::WaitOver => (Code::DeadlineExceeded, "timed out"),
         LeaveReason::Cancelled => (Code::PreconditionFailed, "was cancelled"),
-        LeaveReason::SessionEnded => (Code::NotFound, "lost its session"),
+        LeaveReason::SessionEnded => return Refusal::SessionLost { request, session, lock }.into(),
         LeaveReason::LimitShrunk => {
             (Code::InvalidArgument, "asks for more permits than there are now")
         }
     };
-    let (session, request, lock) = (claim.session, claim.request, claim.lock.escape_ascii());
     let text = format!("request {request} of session {session} for lock {lock} {reason}");
     Failure::new(code, text).with_happened(Happened::No)
 }

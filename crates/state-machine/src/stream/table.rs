@@ -65,7 +65,7 @@ pub(super) fn text(name: &[u8]) -> impl std::fmt::Display {
 }
 
 fn not_found(name: &[u8]) -> Failure {
-    Failure::new(Code::NotFound, format!("stream {} not found", text(name)))
+    Refusal::StreamNotFound { stream: &text(name).to_string() }.into()
 }
 
 pub(super) fn no_consumer(name: &[u8], consumer: &[u8]) -> Failure {

@@ -3,6 +3,7 @@
 mod fetch;
 mod grpc;
 mod json;
+mod refusals;
 mod transactions;
 
 use std::time::Duration;

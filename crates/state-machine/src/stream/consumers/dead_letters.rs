@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
 use atoll_base::{Code, Feature, injected_bug};
 use bytes::Bytes;
@@ -217,11 +218,8 @@ impl Evicted {
             step.charge(PAIR_BYTES + stored.len() as u64);
             // A stream that is over its limits already is left to the cleanup.
             if offset >= floor || is_over(stream.count(), stream.bytes) {
-                let name = text(name);
-                return Err(full(format!(
-                    "stream {name} is full: more would remove message {offset} before it is \
-                     acknowledged"
-                )));
+                let stream = &text(name).to_string();
+                return Err(full(Refusal::StreamBlocked { stream, offset }.to_string()));
             }
             self.bytes += stored.len() as u64;
             (self.end, self.count) = (offset + 1, self.count + 1);

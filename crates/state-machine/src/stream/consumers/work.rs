@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::control_op::{ControlId, ControlKind};
 use atoll_api::pull_op::Keep;
-use atoll_api::refusal::message_lost;
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
     dead_letters_of, is_dead_letters,
@@ -237,7 +237,8 @@ impl StreamTable {
             return Ok(());
         }
         atoll_base::cov_mark!("an acknowledgement with an old token was refused");
-        Err(Stop::Refused(message_lost(delivery)))
+        let stream = &text(stream).to_string();
+        Err(Stop::Refused(Refusal::MessageLost { offset: *offset, stream, token: token.0 }.into()))
     }
 
     pub(crate) fn ack(

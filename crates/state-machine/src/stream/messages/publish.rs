@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::message_ttl::{MessageTtl, raise_ttl};
 use atoll_api::pull_op::Extras;
+use atoll_api::refusal::Refusal;
 use atoll_api::stream_op::DELAY_MS_MAX;
 use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
 use atoll_base::{Code, Feature, Timestamp};
@@ -251,18 +252,11 @@ pub(crate) fn check_space(
     if !stream.refuses_when_full() || more == 0 {
         return Ok(());
     }
-    if stream.bytes + bytes > limit {
-        return Err(full(format!(
-            "stream {} is full: {} bytes, limit {limit}",
-            text(name),
-            stream.bytes
-        )));
-    }
-    let count = stream.count();
-    match stream.options.max_messages {
-        Some(limit) if count + more > limit => {
-            Err(full(format!("stream {} is full: {count} messages, limit {limit}", text(name))))
-        }
-        _ => Ok(()),
-    }
+    let (count, unit, limit) = match stream.options.max_messages {
+        _ if stream.bytes + bytes > limit => (stream.bytes, "bytes", limit),
+        Some(limit) if stream.count() + more > limit => (stream.count(), "messages", limit),
+        _ => return Ok(()),
+    };
+    let stream = &text(name).to_string();
+    Err(full(Refusal::StreamFull { stream, count, unit, limit }.to_string()))
 }
