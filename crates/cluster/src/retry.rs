@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use atoll_api::refusal::Refusal;
+use atoll_api::refusal::{DEADLINE_PASSED, Refusal};
 use atoll_base::backoff::{doubled, with_jitter};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 
@@ -153,12 +153,8 @@ fn deadline(last: &Failure, attempts: Attempts) -> Failure {
         (Code::DiskFull | Code::Overloaded | Code::Conflict, Happened::No) => last.code,
         _ => Code::DeadlineExceeded,
     };
-    Failure::new(
-        code,
-        format!("deadline passed after {failed} attempts, the last one: {}", last.message),
-    )
-    .with_happened(happened)
-    .with_leader(last.leader)
+    let text = format!("{DEADLINE_PASSED} {failed} attempts, the last one: {}", last.message);
+    Failure::new(code, text).with_happened(happened).with_leader(last.leader)
 }
 
 /// How many retries a client may make, from how many calls it makes.

@@ -17,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use atoll_api::refusal::Refusal;
+use atoll_api::refusal::{DEADLINE_PASSED, Refusal};
 use atoll_api::{Command, CommandId, LockOp, Op, Place};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
@@ -48,6 +48,8 @@ pub struct Call {
     attempts: Attempts,
     /// How many attempts have timed out.
     timeouts: u32,
+    /// The text of the last failure, if that was a refusal at a limit.
+    limit: Option<String>,
     ends_on: Option<Code>,
     ends_if_moved: bool,
     ends_at_quota: bool,
@@ -169,6 +171,7 @@ impl Call {
             keyspace: None,
             attempts,
             timeouts: 0,
+            limit: None,
             ends_on: None,
             ends_if_moved: false,
             ends_at_quota: false,
@@ -342,9 +345,17 @@ impl Call {
         let Retries { policy, budget, rng } = retries;
         let has_moved = self.ends_if_moved && failure.code == Code::StaleEpoch;
         let end = has_moved.then(|| self.with_earlier_attempts(failure.clone()));
+        let waited_for = self.limit.take().filter(|_| failure.code == Code::DeadlineExceeded);
+        let is_limit = matches!(failure.code, Code::Overloaded | Code::DiskFull);
+        self.limit = is_limit.then(|| failure.message.clone());
         let attempts = &mut self.attempts;
         match policy.decide(failure, attempts, Repeatable::Always, remaining, budget, rng) {
             Decision::Retry { wait, target } => Next { target, wait, end, ..Next::AT_ONCE },
+            Decision::GiveUp(late) if let Some(why) = waited_for => {
+                let count = attempts.failed;
+                let text = format!("{DEADLINE_PASSED} {count} attempts, the last refusal: {why}");
+                Next::end(Failure { message: text, ..late })
+            }
             Decision::GiveUp(failure) => Next::end(failure),
         }
     }

@@ -152,3 +152,18 @@ fn next_replica_of_a_leaderless_shard_gets_twice_the_time() {
     assert_eq!(case.call.attempt_timeout(Protocol::Raft), None);
     assert_eq!(Case::new(Kind::Once).call.attempt_timeout(Protocol::Leaderless), None);
 }
+
+#[test]
+fn deadline_keeps_the_cause_of_the_refusal_before_it() {
+    let quota = Failure::from(Refusal::RateQuota { keyspace: "app", rate: 9, limit: 8 });
+    let late = Failure::new(Code::DeadlineExceeded, "no response");
+    for (mut case, last) in
+        [(Case::new(Kind::Write), late), (Case::lost(Kind::Write), quota.clone())]
+    {
+        assert_eq!(case.call.on_failure(quota.clone(), LONG, &mut case.retries).end, None);
+        let mut end = case.call.on_failure(last, Duration::ZERO, &mut case.retries).end.unwrap();
+        assert_eq!((end.code, end.happened), (Code::DeadlineExceeded, Maybe));
+        atoll_api::refusal::set_ticket(&mut end, "1-2");
+        assert_eq!(atoll_api::refusal::cause(&end, None), Some("rate_quota"), "{end}");
+    }
+}
