@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{CommandId, PartKey, Refused, Reply, TxnStep};
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_cluster::reservation::Tries;
@@ -53,6 +54,10 @@ impl Keyspace {
         };
         let ticket = TxnTicket::new(self.inner(), id.into(), &anchor, None);
         let is_refusal = failure.happened == Happened::No;
+        // As in all calls with an id, a quota refuses only this copy of the request.
+        if is_refusal && let Some(Refusal::RateQuota { .. }) = Refusal::of(&failure) {
+            return Err(failure.into());
+        }
         // Only the anchor can say that the id had no effect. Asking it would abort the id, which a
         // passing failure is no reason for.
         if is_refusal && failure.retry != Retry::Never {

@@ -4,7 +4,7 @@ use atoll_base::Rng;
 use serde_json::{Value, json};
 
 use super::{LONG, call, post, refusal};
-use crate::harness::{Cluster, done};
+use crate::harness::{Cluster, done, eventually};
 
 const WORDS: &[&str] = &[
     "stream",
@@ -167,4 +167,32 @@ async fn missing_consumer_or_schedule_is_told_from_a_missing_stream() {
             }
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_over_its_rate_quota_has_no_effect_and_keeps_its_id() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    client.change_quota("default", |it| it.rate = Some(1)).await.unwrap();
+    let puts = Vec::from_iter((0..20).map(|it| json!({ "put": { "key": format!("k{it}") } })));
+    let sequence = std::cell::Cell::new(0);
+    let send = || {
+        let id = json!({ "client": 77, "sequence": sequence.get() });
+        post(&cluster, 1, "kv/transact", &json!({ "id": id, "parts": [{ "then": puts }] })).1
+    };
+    let error = eventually("the quota refuses a transaction", LONG, async || {
+        sequence.set(sequence.get() + 1);
+        send().get("error").cloned().ok_or("it is applied".to_owned())
+    })
+    .await;
+    let fields = ["code", "cause", "happened", "step"].map(|it| &error[it]);
+    assert_eq!(fields, ["overloaded", "rate_quota", "no", "parts[0]"]);
+
+    client.change_quota("default", |it| it.rate = None).await.unwrap();
+    let response = eventually("the repeat is applied", LONG, async || {
+        let response = send();
+        if response["txn"]["succeeded"] == true { Ok(response) } else { Err(response.to_string()) }
+    })
+    .await;
+    assert_ne!(response["repeated"], true);
 }
