@@ -73,9 +73,9 @@ impl ApplyBatch<'_> {
 
     fn check_stream_steps(&mut self, txn: &TxnOp, steps: &[&StreamStep]) -> Result<Offsets, Stop> {
         let (_, streams, step) = self.tables();
-        let mut at = 0;
+        let mut at = None;
         streams.check_steps(steps, &mut at, &step).inspect_err(|_| {
-            let is_refused = |it: &StreamStep| std::ptr::eq(it, steps[at]);
+            let is_refused = |it: &StreamStep| at.is_some_and(|at| std::ptr::eq(it, steps[at]));
             self.kv.refused_at.set(txn.place_of(|it| it.on_stream().is_some_and(is_refused)));
         })
     }
@@ -109,19 +109,30 @@ fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>)
     }
 }
 
+/// Returns which of the messages for one stream is refused. The stream's limits refuse them together.
+fn refused_message(messages: &[NewMessage], stop: &Stop) -> Option<usize> {
+    let Stop::Refused(failure) = stop else { return None };
+    if messages.len() == 1 || failure.code == Code::NotFound {
+        return Some(0);
+    }
+    messages.iter().position(|message| {
+        let alone = check_messages(std::iter::once(message));
+        matches!(alone, Err(Stop::Refused(it)) if it.code == failure.code)
+    })
+}
+
 impl StreamTable {
-    /// Validates all steps before any runs, and leaves `at` at the refused one. The publishes to one
-    /// stream are checked together, so that is the first of them, unless one is invalid by itself.
+    /// Validates all steps before any runs, and leaves `at` at the refused one, if that is known.
     fn check_steps(
         &self,
         steps: &[&StreamStep],
-        at: &mut usize,
+        at: &mut Option<usize>,
         step: &Step<'_, '_>,
     ) -> Result<Offsets, Stop> {
         let mut published: BTreeMap<&Bytes, (Vec<usize>, Vec<NewMessage>)> = BTreeMap::new();
         let mut acknowledged = BTreeSet::new();
         for (number, one) in steps.iter().enumerate() {
-            *at = number;
+            *at = Some(number);
             check_length("stream name", one.stream())?;
             crate::kv::check_holds(step.scope, &stream_home(one.stream()))?;
             match one {
@@ -139,8 +150,7 @@ impl StreamTable {
         }
         let mut offsets = BTreeMap::new();
         for (stream, (numbers, messages)) in published {
-            let is_invalid = |it| check_messages(std::iter::once(it)).is_err();
-            let note = |_: &_| *at = numbers[messages.iter().position(is_invalid).unwrap_or(0)];
+            let note = |stop: &Stop| *at = refused_message(&messages, stop).map(|it| numbers[it]);
             let (appended, _) = self.prepare(stream, &messages, step).inspect_err(note)?;
             offsets.insert(stream.clone(), appended.into_iter());
         }

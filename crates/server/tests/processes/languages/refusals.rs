@@ -196,3 +196,17 @@ async fn transaction_over_its_rate_quota_has_no_effect_and_keeps_its_id() {
     .await;
     assert_ne!(response["repeated"], true);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn valid_step_is_not_blamed_for_the_next_one() {
+    let cluster = Cluster::start(1, &[]).await;
+    let options = json!({ "work": true, "max_messages": 1 });
+    call(&cluster, "streams/create", &json!({ "stream": "jobs", "options": options }));
+    let publish = json!({ "publish": { "stream": "jobs", "messages": [{}] } });
+    let error = refusal(&cluster, "kv/txn", &json!({ "then": [publish, publish] }));
+    assert_eq!((&error["cause"], &error["step"]), (&json!("stream_full"), &Value::Null));
+
+    let take = json!({ "increment": { "key": "stock", "amount": -1, "min": 0 } });
+    let error = refusal(&cluster, "kv/txn", &json!({ "then": [{ "put": { "key": "a" } }, take] }));
+    assert_eq!(error["step"], "then[1]");
+}
