@@ -35,6 +35,8 @@ const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// that a call also succeeds if all replicas are slow.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLICA_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
+/// An attempt that has more time than this does not time out because of the refusal before it.
+const SHORT_ATTEMPT: Duration = Duration::from_millis(100);
 
 /// One call. The caller keeps its request and its deadline.
 #[derive(Clone, Debug)]
@@ -48,7 +50,7 @@ pub struct Call {
     attempts: Attempts,
     /// How many attempts have timed out.
     timeouts: u32,
-    /// The text of the last failure, if that was a refusal at a limit.
+    /// The text of the last failure, if that was a limit which has used up the call's time.
     limit: Option<String>,
     ends_on: Option<Code>,
     ends_if_moved: bool,
@@ -347,10 +349,13 @@ impl Call {
         let end = has_moved.then(|| self.with_earlier_attempts(failure.clone()));
         let waited_for = self.limit.take().filter(|_| failure.code == Code::DeadlineExceeded);
         let is_limit = matches!(failure.code, Code::Overloaded | Code::DiskFull);
-        self.limit = is_limit.then(|| failure.message.clone());
+        let limit = is_limit.then(|| failure.message.clone());
         let attempts = &mut self.attempts;
         match policy.decide(failure, attempts, Repeatable::Always, remaining, budget, rng) {
-            Decision::Retry { wait, target } => Next { target, wait, end, ..Next::AT_ONCE },
+            Decision::Retry { wait, target } => {
+                self.limit = limit.filter(|_| remaining <= wait + SHORT_ATTEMPT);
+                Next { target, wait, end, ..Next::AT_ONCE }
+            }
             Decision::GiveUp(late) if let Some(why) = waited_for => {
                 let count = attempts.failed;
                 let text = format!("{DEADLINE_PASSED} {count} attempts, the last refusal: {why}");

@@ -160,10 +160,21 @@ fn deadline_keeps_the_cause_of_the_refusal_before_it() {
     for (mut case, last) in
         [(Case::new(Kind::Write), late), (Case::lost(Kind::Write), quota.clone())]
     {
-        assert_eq!(case.call.on_failure(quota.clone(), LONG, &mut case.retries).end, None);
+        let first = Failure { retry: Retry::Now, ..quota.clone() };
+        assert_eq!(case.call.on_failure(first, SHORT_ATTEMPT, &mut case.retries).end, None);
         let mut end = case.call.on_failure(last, Duration::ZERO, &mut case.retries).end.unwrap();
         assert_eq!((end.code, end.happened), (Code::DeadlineExceeded, Maybe));
         atoll_api::refusal::set_ticket(&mut end, "1-2");
         assert_eq!(atoll_api::refusal::cause(&end, None), Some("rate_quota"), "{end}");
+    }
+}
+
+#[test]
+fn deadline_does_not_blame_a_limit_that_has_passed() {
+    for mut case in [Kind::Write, Kind::Lock].map(Case::new) {
+        assert_eq!(case.fail(Code::Overloaded), None);
+        let late = Failure::new(Code::DeadlineExceeded, "no response");
+        let end = case.call.on_failure(late, Duration::ZERO, &mut case.retries).end.unwrap();
+        assert!(end.message.ends_with("no response"), "{end}");
     }
 }
