@@ -19,6 +19,12 @@ const TICKET_MARKER: &str = "; outcome unknown, ticket ";
 /// The beginning of the text of a call that has run out of time. A refusal follows the first colon.
 pub const DEADLINE_PASSED: &str = "deadline passed after";
 
+/// The texts of calls that were refused after a part of their work.
+const PROGRESS: [&str; 2] = [
+    "{refusal}; {done} of {all} partitions succeeded",
+    "{refusal}; {moved} dead letters were moved",
+];
+
 /// Declares the refusals. The fields of each must be in the order in which its text has them.
 /// The name after an arrow is the refusal's [`cause`].
 macro_rules! refusals {
@@ -36,10 +42,10 @@ macro_rules! refusals {
         }
 
         impl<'a> Refusal<'a> {
-            /// Returns the reason of a failure, if it is one of these.
+            /// Returns the reason of a failure, if it is certain to be one of these.
             #[must_use]
             pub fn of(failure: &'a Failure) -> Option<Self> {
-                Self::parse(failure.code, &failure.message)
+                Self::parse(failure.code, &failure.message).filter(|it| !is_ambiguous(*it))
             }
 
             fn parse(code: Code, text: &'a str) -> Option<Self> {
@@ -205,6 +211,10 @@ refusals! {
     ByteQuota { keyspace: &'a str, bytes: u64, limit: u64 } = DiskFull,
         "keyspace {keyspace} is over its byte quota: it has {bytes} bytes, limit {limit}"
         => "byte_quota";
+    /// A keyspace has too much history, which a reader keeps from being compacted.
+    HistoryQuota { keyspace: &'a str, limit: u64, bytes: u64 } = DiskFull,
+        "keyspace {keyspace} is over its byte quota of {limit}: it has {bytes} bytes of history, \
+         which an export, snapshot or backup still reads" => "byte_quota";
     /// A keyspace gets more requests than its rate quota allows.
     RateQuota { keyspace: &'a str, rate: u64, limit: u64 } = Overloaded,
         "keyspace {keyspace} is over its rate quota: it gets {rate} requests per second, limit \
@@ -245,20 +255,47 @@ pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
     Refusal::LockLost { details }.into()
 }
 
+/// Returns the refusal in a failure, without what a client has added to its text.
+fn underlying(failure: &Failure) -> Option<Refusal<'_>> {
+    let text = without_ticket(failure);
+    let text = PROGRESS.iter().find_map(|it| fields(it, &[], text)).map_or(text, |all| all[0]);
+    match text.strip_prefix(DEADLINE_PASSED) {
+        // Of the refusals with a cause, only those with this code are retried.
+        Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1),
+        None => Refusal::parse(failure.code, text),
+    }
+}
+
+/// Returns the keyspace whose quota has caused a failure.
+#[must_use]
+pub fn keyspace_over_quota(failure: &Failure) -> Option<&str> {
+    match underlying(failure)? {
+        Refusal::ByteQuota { keyspace, .. }
+        | Refusal::HistoryQuota { keyspace, .. }
+        | Refusal::RateQuota { keyspace, .. } => Some(keyspace),
+        _ => None,
+    }
+}
+
+/// Whether the text is also that of a missing consumer or schedule, in a stream of a shorter name.
+fn is_ambiguous(refusal: Refusal<'_>) -> bool {
+    match refusal {
+        Refusal::StreamNotFound { stream } => {
+            stream.contains(" has no consumer") || stream.contains(" has no schedule")
+        }
+        Refusal::ConsumerNotFound { stream, .. } => stream.contains(" has no schedule"),
+        _ => false,
+    }
+}
+
 /// Returns the name under which the gRPC API reports the reason of a failure, if it has one.
 ///
 /// A request that needs a consumer or schedule must pass its `stream`, since the text for a missing
 /// one can also be that for a missing stream with another name.
 #[must_use]
 pub fn cause(failure: &Failure, stream: Option<&[u8]>) -> Option<&'static str> {
-    let text = without_ticket(failure);
-    let refusal = match text.strip_prefix(DEADLINE_PASSED) {
-        // Of the refusals with a cause, only those with this code are retried.
-        Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1)?,
-        None => Refusal::parse(failure.code, text)?,
-    };
     let is_other = |name: &str| stream.is_some_and(|it| it.escape_ascii().ne(name.bytes()));
-    match refusal {
+    match underlying(failure)? {
         Refusal::StreamNotFound { stream } if is_other(stream) => None,
         refusal => refusal.cause(),
     }

@@ -9,7 +9,7 @@ use atoll_cluster::reservation::{Seniority, Tries};
 use atoll_cluster::txn::Plan;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
-use atoll_state_machine::refusal::Refusal;
+use atoll_state_machine::refusal::keyspace_over_quota;
 use atoll_state_machine::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_transport::call::{check_steps, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
@@ -62,12 +62,12 @@ pub(super) async fn run(
         true => caller.outcome_once(&plan, id).await.map_err(Refused::from),
         false => Box::pin(caller.commit_once(&plan, id, tries)).await,
     };
-    let done = done.map_err(|refused| match Refusal::of(&refused.0) {
-        Some(Refusal::ByteQuota { keyspace, .. } | Refusal::RateQuota { keyspace, .. }) => {
+    let done = done.map_err(|refused| match keyspace_over_quota(&refused.0) {
+        Some(keyspace) => {
             let number = keyspaces.iter().position(|it| it == keyspace);
             refused_at(&refused.0, number.map(|it| format!("parts[{it}]")).as_deref())
         }
-        _ => refused_txn(refused, &parts),
+        None => refused_txn(refused, &parts),
     });
     encode(done?, tries)
 }

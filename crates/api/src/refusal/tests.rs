@@ -164,6 +164,12 @@ fn released_about_quotas(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             "keyspace NAME is over its byte quota: it has 9 bytes, limit 8",
         ),
         (
+            HistoryQuota { keyspace: name, limit: 8, bytes: 9 },
+            DiskFull,
+            "keyspace NAME is over its byte quota of 8: it has 9 bytes of history, which an \
+             export, snapshot or backup still reads",
+        ),
+        (
             RateQuota { keyspace: name, rate: 9, limit: 8 },
             Overloaded,
             "keyspace NAME is over its rate quota: it gets 9 requests per second, limit 8",
@@ -198,7 +204,9 @@ fn every_refusal_has_its_released_text_and_is_recognized_with_any_name() {
         for (refusal, code, text) in released(name) {
             let failure = Failure::new(code, text.replace("NAME", name));
             assert_eq!(Failure::from(refusal), failure);
-            assert_eq!(Refusal::of(&failure), Some(refusal));
+            assert_eq!(underlying(&failure), Some(refusal));
+            let has_twin = matches!(refusal, StreamNotFound { .. }) && name.contains("no consumer");
+            assert_eq!(Refusal::of(&failure), (!has_twin).then_some(refusal));
             assert_eq!(Refusal::of(&Failure { code: Internal, ..failure }), None);
         }
     }
@@ -215,6 +223,8 @@ fn a_name_does_not_turn_another_failure_into_a_refusal() {
     let others = [
         (NotFound, "request 1 of session 7 no longer waits for lock NAME"),
         (NotFound, "stream NAME was deleted and created again since"),
+        (NotFound, "stream jobs has no consumer NAME not found"),
+        (NotFound, "stream jobs has no schedule NAME"),
         (NotFound, "keyspace NAME does not exist"),
         (AlreadyExists, "stream NAME already exists with other options"),
         (Overloaded, "stream NAME is being deleted, 5 messages left"),
@@ -291,5 +301,15 @@ fn causes_keep_their_names_whatever_a_user_has_named() {
             "stream_not_found",
         ];
         assert_eq!(causes, expected.into(), "{name}");
+    }
+}
+
+#[test]
+fn call_that_is_partly_done_keeps_its_cause() {
+    for progress in ["; 1 of 2 partitions succeeded", "; 3 dead letters were moved"] {
+        for (refusal, code, _) in released(progress) {
+            let failure = Failure::new(code, format!("{refusal}{progress}"));
+            assert_eq!(cause(&failure, None), refusal.cause(), "{failure}");
+        }
     }
 }

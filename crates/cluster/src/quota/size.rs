@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{Code, Failure, Retry, Time};
+use atoll_base::{Failure, Retry, Time};
 
 use super::cost::Adds;
 use crate::usage::StoredSize;
@@ -53,15 +53,10 @@ impl ByteLimit {
             return Ok(());
         }
         let limit = self.limit;
-        let failure = if self.is_full() {
+        let failure: Failure = if self.is_full() {
             Refusal::ByteQuota { keyspace, bytes: self.live_bytes(), limit }.into()
         } else {
-            let text = format!(
-                "keyspace {keyspace} is over its byte quota of {limit}: it has {} bytes of history, \
-                 which an export, snapshot or backup still reads",
-                self.size.history_bytes
-            );
-            Failure::new(Code::DiskFull, text)
+            Refusal::HistoryQuota { keyspace, limit, bytes: self.size.history_bytes }.into()
         };
         // Waiting does not help until someone deletes data or ends a reader.
         Err(Failure { retry: Retry::Never, ..failure })
