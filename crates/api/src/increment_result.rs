@@ -39,7 +39,7 @@ impl Increment {
     }
 
     /// The key as refusals show it. Those are stored, so a long key is cut.
-    fn shown_key(&self) -> String {
+    pub(crate) fn shown_key(&self) -> String {
         self.key[..self.key.len().min(200)].escape_ascii().to_string()
     }
 }

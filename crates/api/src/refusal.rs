@@ -7,11 +7,13 @@
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first name may contain spaces.
 
+mod compat;
+
 use std::fmt;
 
 use atoll_base::{Code, Failure, Happened};
 
-use crate::Guard;
+use crate::{Guard, Place, TxnOp};
 
 /// The text before a transaction's ticket, at the end of a failure's text.
 const TICKET_MARKER: &str = "; outcome unknown, ticket ";
@@ -264,6 +266,13 @@ fn underlying(failure: &Failure) -> Option<Refusal<'_>> {
         Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1),
         None => Refusal::parse(failure.code, text),
     }
+}
+
+/// Returns the place of a refusal that came without one, if only one guard or step fits its text.
+/// A guard is given as its lock and token.
+#[must_use]
+pub fn place_by_text(failure: &Failure, guards: &[(Vec<u8>, u64)], txn: &TxnOp) -> Option<Place> {
+    compat::place(underlying(failure), &failure.message, guards, txn)
 }
 
 /// Returns the keyspace whose quota has caused a failure.

@@ -403,7 +403,7 @@ impl kv_server::Kv for Services {
             keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
         let id = self.id_for(wire.id.take(), &wire);
-        let guard_count = wire.guards.len();
+        let guards = wire.guards.iter().map(|it| (it.lock.to_vec(), it.token)).collect();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
@@ -417,7 +417,7 @@ impl kv_server::Kv for Services {
         }
         // A transaction without keys has no shard that could record its id.
         let reply = keyspace.carry_out_txn(op.clone(), id.zip(first_key(&op))).await;
-        let part = Part { prefix: String::new(), guard_count, txn: op };
+        let part = Part { prefix: String::new(), guards, txn: op };
         let reply = reply.map_err(|refused| refused_txn(refused, &[part]))?;
         let Body::Txn(mut done) = encode_reply(reply).map_err(refused)? else {
             return Err(mismatch());

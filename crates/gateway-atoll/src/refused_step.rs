@@ -2,6 +2,7 @@
 
 use atoll_base::Failure;
 use atoll_client::TxnTicket;
+use atoll_state_machine::refusal::place_by_text;
 use atoll_state_machine::{Place, Refused, TxnOp};
 use atoll_transport::status::{Details, to_status_with};
 use tonic::Status;
@@ -10,7 +11,8 @@ use tonic::Status;
 pub(super) struct Part {
     /// What the names of its fields begin with, such as `parts[1].`.
     pub(super) prefix: String,
-    pub(super) guard_count: usize,
+    /// The lock and token of each guard.
+    pub(super) guards: Vec<(Vec<u8>, u64)>,
     pub(super) txn: TxnOp,
 }
 
@@ -22,9 +24,18 @@ pub(super) fn refused_at(failure: &Failure, step: Option<&str>) -> Status {
 
 /// The status of a transaction that has failed.
 pub(super) fn refused_txn(Refused(failure, place): Refused, parts: &[Part]) -> Status {
+    let place = place.or_else(|| {
+        let (mut guards, mut whole) = (Vec::new(), TxnOp::default());
+        for part in parts {
+            guards.extend_from_slice(&part.guards);
+            whole.then.extend_from_slice(&part.txn.then);
+            whole.otherwise.extend_from_slice(&part.txn.otherwise);
+        }
+        place_by_text(&failure, &guards, &whole)
+    });
     let field = place.and_then(|place| match place {
         Place::Guard(number) => {
-            let mut all = parts.iter().flat_map(|it| (0..it.guard_count).map(move |at| (it, at)));
+            let mut all = parts.iter().flat_map(|it| (0..it.guards.len()).map(move |at| (it, at)));
             all.nth(number).map(|(part, at)| format!("{}guards[{at}]", part.prefix))
         }
         Place::Step(mut number) => {

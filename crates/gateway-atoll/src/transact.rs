@@ -47,10 +47,10 @@ pub(super) async fn run(
     let mut keyspaces = Vec::new();
     for (number, wire) in content.parts.into_iter().enumerate() {
         let keyspace = keyspace_of(client, &request, &wire.keyspace);
-        let guard_count = wire.guards.len();
+        let guards = wire.guards.iter().map(|it| (it.lock.to_vec(), it.token)).collect();
         let txn = add_part(&mut plan, &login, &keyspace, keyspace_ids.get(number).copied(), wire);
         let txn = txn.await.map_err(|it| refused_at(&it, Some(&format!("parts[{number}]"))))?;
-        parts.push(Part { prefix: format!("parts[{number}]."), guard_count, txn });
+        parts.push(Part { prefix: format!("parts[{number}]."), guards, txn });
         keyspaces.push(keyspace.name().to_owned());
     }
     plan.anchor().map_err(refused)?;

@@ -313,3 +313,17 @@ fn call_that_is_partly_done_keeps_its_cause() {
         }
     }
 }
+
+#[test]
+fn refusal_of_an_older_leader_gets_the_only_place_that_fits() {
+    let keep = crate::TxnStep::Put(crate::PutOp { ignore_value: true, ..Default::default() });
+    let then = vec![crate::TxnStep::put("a", "1"), keep.clone()];
+    let mut txn = TxnOp { then, ..TxnOp::default() };
+    assert_eq!(place_by_text(&KeyNotFound.into(), &[], &txn), Some(Place::Step(1)));
+    txn.otherwise.push(keep);
+    assert_eq!(place_by_text(&KeyNotFound.into(), &[], &txn), None);
+
+    let lost = Failure::from(LockLost { details: "a, token 2 given, it is free" });
+    let guards = [(b"a".to_vec(), 1), (b"a".to_vec(), 2)];
+    assert_eq!(place_by_text(&lost, &guards, &txn), Some(Place::Guard(1)));
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use atoll_api::refusal::Refusal;
-use atoll_api::{Command, Guard, Op, PartKey, Reply};
+use atoll_api::{Command, Guard, Op, PartKey, Place, Refused, Reply};
 use atoll_base::{
     Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
@@ -130,7 +130,10 @@ impl Inner {
                 |pool| Ok(id_guard.insert(route.state.ids.take(pool, user.as_deref())?).id);
             call.on_keyspace(route.keyspace)?;
             if let RequestBody::Command(Command { op: Op::Guarded(op), .. }) = &body {
-                self.check_guards(&op.guards).map_err(|it| call.on_no_route(it))?;
+                self.check_guards(&op.guards).map_err(|Refused(failure, place)| {
+                    call.place = place;
+                    call.on_no_route(failure)
+                })?;
             }
             call.on_route((route.shard, route.protocol), &mut body, take_id)?;
             if route.has_regions
@@ -172,14 +175,15 @@ impl Inner {
     }
 
     /// A lock ends with its keyspace. A shard can't tell, since it compares only tokens of one id.
-    pub(crate) fn check_guards(&self, guards: &[Guard]) -> Result<(), Failure> {
-        let Some(guard) = guards.iter().find(|it| self.map.load().catalog.has_dropped(it.keyspace))
+    pub(crate) fn check_guards(&self, guards: &[Guard]) -> Result<(), Refused> {
+        let Some(at) =
+            guards.iter().position(|it| self.map.load().catalog.has_dropped(it.keyspace))
         else {
             return Ok(());
         };
-        let lock = guard.lock.escape_ascii();
+        let lock = guards[at].lock.escape_ascii();
         let details = &format!("{lock}, its keyspace was dropped or replaced");
-        Err(Refusal::LockLost { details }.into())
+        Err(Refused(Refusal::LockLost { details }.into(), Some(Place::Guard(at))))
     }
 
     /// Sends a read or another idempotent request, with retries.

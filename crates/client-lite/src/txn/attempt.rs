@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply, TxnStep};
+use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, TxnStep};
 use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
 use atoll_client_connection::ids::random;
 use atoll_cluster::call::{Call, IdPool, moved};
@@ -27,8 +27,10 @@ impl Inner {
         terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         // A repeat of the caller's id must find its first outcome instead.
-        if terms.once.is_none() {
-            self.check_guards(&plan.guards)?;
+        if terms.once.is_none()
+            && let Err(Refused(failure, place)) = self.check_guards(&plan.guards)
+        {
+            return Ok(Outcome::Failed(failure, place));
         }
         let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
         if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {

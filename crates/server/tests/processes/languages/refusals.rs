@@ -210,3 +210,21 @@ async fn valid_step_is_not_blamed_for_the_next_one() {
     let error = refusal(&cluster, "kv/txn", &json!({ "then": [{ "put": { "key": "a" } }, take] }));
     assert_eq!(error["step"], "then[1]");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guard_of_a_dropped_keyspace_is_named() {
+    let cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["keyspace", "create", "old"]).await;
+    let client = cluster.client(LONG).await;
+    let old = client.keyspace("old").id().await.unwrap().0;
+    client.drop_keyspace("old").await.unwrap();
+    let guards = json!([{ "keyspace_id": old, "lock": "a", "token": 1 }]);
+    let mut txn = json!({ "guards": guards, "then": [{ "put": { "key": "k" } }] });
+    let error = eventually("the gateway learns of the drop", LONG, async || {
+        post(&cluster, 1, "kv/txn", &txn).1.get("error").cloned().ok_or("it is applied".to_owned())
+    })
+    .await;
+    assert_eq!([&error["cause"], &error["step"]], ["lock_lost", "guards[0]"]);
+    txn["id"] = json!({ "client": 77, "sequence": 1 });
+    assert_eq!(refusal(&cluster, "kv/txn", &txn)["step"], "guards[0]");
+}
