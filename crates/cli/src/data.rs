@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use atoll_api::{Expiry, Write};
 use atoll_client::{
     Bytes, Consistency, Keys, Keyspace, LeaseId, Protocol, PutOp, ReadOptions, Revision, Scan,
     Written,
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
-use atoll_state_machine::{Expiry, Write};
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;

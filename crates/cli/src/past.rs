@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::refusal::Refusal;
 use atoll_client::{Keys, Keyspace, Retry, Revision, Snapshot};
-use atoll_state_machine::refusal::Refusal;
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;

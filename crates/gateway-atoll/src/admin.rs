@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{Command, Op, Reply};
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
 use atoll_client::{
     Bytes, Client, Descriptor, KeyspaceInfo, MoveStatus, NodeInfo, NodeStatus, OperationInfo,
@@ -14,7 +15,6 @@ use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::site::{VERSION, resident_bytes};
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::{Command, Op, Reply};
 use atoll_transport::call::{
     command_id, decode_change, decode_policy, decode_spec, encode_member, encode_policy,
     encode_status,

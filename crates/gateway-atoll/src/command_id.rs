@@ -1,9 +1,9 @@
 //! Binds a caller's command id to the content of its request, so that a shard can tell a retry from
 //! another request with the same id.
 
+use atoll_api::CommandId;
 use atoll_base::Feature;
 use atoll_base::checksum::crc32c;
-use atoll_state_machine::CommandId;
 use atoll_transport::call::command_id;
 use atoll_wire::v1 as pb;
 use prost::Message;

@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp};
 use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId};
 use atoll_client::{Client, Keyspace};
 use atoll_cluster::plan::can_split;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_runtime::backoff;
 use atoll_runtime::driver::NodeContext;
-use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp};
 use bytes::Bytes;
 use tokio::sync::watch;
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{CommandId, KeyEnd, Op, Reply};
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
 use atoll_cluster::KeepAliveResponse;
@@ -13,7 +14,6 @@ use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{
     self, Answers, Responder, heartbeat_interval, on_stop, with_heartbeats,
 };
-use atoll_state_machine::{CommandId, KeyEnd, Op, Reply};
 use atoll_transport::call::{
     decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant, decode_lease_revoke,
     decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive, encode_lease_status,

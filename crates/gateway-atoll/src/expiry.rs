@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::{Expiry, PutOp, Reply};
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_client::Keyspace;
-use atoll_state_machine::{Expiry, PutOp, Reply};
 
 /// A put without a command id. It works in every cluster format.
 pub(super) async fn put(keyspace: &Keyspace, op: PutOp, expiry: Expiry) -> Result<Reply, Failure> {

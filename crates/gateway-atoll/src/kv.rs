@@ -3,6 +3,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{
+    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
+    stream_home,
+};
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{
     Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
@@ -14,10 +18,6 @@ use atoll_gateway::access::Login;
 use atoll_gateway::deadline::request_timeout;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
-use atoll_state_machine::{
-    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
-    stream_home,
-};
 use atoll_transport::call::{
     check_steps, decode_delete, decode_increment, decode_leaderless, decode_put_op, decode_range,
     decode_txn, encode_leaderless, encode_page, encode_reply, key_value,

@@ -1,9 +1,9 @@
 //! Names the field of a transaction's request that a refusal is about.
 
+use atoll_api::refusal::place_by_text;
+use atoll_api::{Place, Refused, TxnOp};
 use atoll_base::Failure;
 use atoll_client::TxnTicket;
-use atoll_state_machine::refusal::place_by_text;
-use atoll_state_machine::{Place, Refused, TxnOp};
 use atoll_transport::status::{Details, to_status_with};
 use tonic::Status;
 

@@ -21,6 +21,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use atoll_api::{
+    Event, EventKind, IntentReply, KeyValue, LockReply, Message, Record, Reply, StreamReply,
+    TxnResult,
+};
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client::Client;
 use atoll_client::pull::PullReply;
@@ -41,10 +45,6 @@ use atoll_runtime::driver::{
 };
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
-use atoll_state_machine::{
-    Event, EventKind, IntentReply, KeyValue, LockReply, Message, Record, Reply, StreamReply,
-    TxnResult,
-};
 use atoll_transport::call::{decode_call, encode_answer};
 use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
 use atoll_transport::node_token::MEMBER_METADATA;

@@ -9,6 +9,7 @@ mod worker_state;
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_api::{DeliveryId, StreamOp, Token};
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::observer::{CallMemory, Fetch, inherited};
 use atoll_client::{Appended, Consumer, Delivery, Keyspace, MessageReader, StreamPosition};
@@ -18,7 +19,6 @@ use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder, heartbeat_interval, with_heartbeats};
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::{DeliveryId, StreamOp, Token};
 use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
     encode_stream_info,

@@ -2,6 +2,8 @@
 
 use std::time::UNIX_EPOCH;
 
+use atoll_api::refusal::keyspace_over_quota;
+use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_client::{Keyspace, OnceResponse, TxnResponse};
 use atoll_client_connection::ids::random;
@@ -9,8 +11,6 @@ use atoll_cluster::reservation::{Seniority, Tries};
 use atoll_cluster::txn::Plan;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
-use atoll_state_machine::refusal::keyspace_over_quota;
-use atoll_state_machine::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_transport::call::{check_steps, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
 use tonic::{Request, Status};

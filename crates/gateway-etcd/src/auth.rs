@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
+use atoll_api::KeyEnd;
 use atoll_base::Failure;
 use atoll_client::password;
 use atoll_cluster::auth::{Action, Auth, AuthChange, AuthMode, Password, Permission, Secret};
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::{refusal, translate};
 use atoll_gateway::response::RpcResult;
-use atoll_state_machine::KeyEnd;
 use atoll_transport::stub::etcdserverpb::auth_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

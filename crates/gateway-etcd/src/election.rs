@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_api::{DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, Reply, TxnOp, TxnStep};
 use atoll_base::Revision;
 use atoll_client::Keys;
 use atoll_gateway::etcd::refusal::{self, refused, unexpected};
 use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
-use atoll_state_machine::{
-    DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, Reply, TxnOp, TxnStep,
-};
 use atoll_transport::stub::v3electionpb::election_server;
 use atoll_wire::etcd::v3electionpb as pb;
 use bytes::Bytes;

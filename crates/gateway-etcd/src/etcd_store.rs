@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, Revision, ShardId, Time};
 use atoll_client::Keyspace;
 use atoll_cluster::routing::avoid_for;
 use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_runtime::driver::{LocalCaller, NodeContext};
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::refusal::Refusal;
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use super::page_counts::PageCounts;

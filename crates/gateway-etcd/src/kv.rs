@@ -1,5 +1,6 @@
 //! `etcdserverpb.KV`.
 
+use atoll_api::{Op, Reply};
 use atoll_base::Revision;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{self, refused, unexpected};
@@ -7,7 +8,6 @@ use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
 use atoll_runtime::driver::NodeContext;
-use atoll_state_machine::{Op, Reply};
 use atoll_transport::stub::etcdserverpb::kv_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

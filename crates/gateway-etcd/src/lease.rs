@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use atoll_api::{LeaseOp, LeaseReply, Op, Reply};
 use atoll_base::{Code, LeaseId};
 use atoll_cluster::{Include, RequestBody, ResponseBody};
 use atoll_gateway::access::Login;
@@ -10,7 +11,6 @@ use atoll_gateway::etcd::refusal::{self, refused, unexpected};
 use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers};
-use atoll_state_machine::{LeaseOp, LeaseReply, Op, Reply};
 use atoll_transport::stub::etcdserverpb::lease_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use atoll_api::{DeleteOp, KeyEnd, Op, Reply};
 use atoll_gateway::etcd::refusal::{self, unexpected};
 use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
-use atoll_state_machine::{DeleteOp, KeyEnd, Op, Reply};
 use atoll_transport::stub::v3lockpb::lock_server;
 use atoll_wire::etcd::v3lockpb as pb;
 use bytes::Bytes;

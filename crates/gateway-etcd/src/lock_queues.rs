@@ -17,12 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use atoll_api::{Event, EventKind, KeyValue};
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Keys, Watch};
 use atoll_gateway::etcd::refusal::{refused, stopped};
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::{Event, EventKind, KeyValue};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -217,7 +217,7 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use atoll_state_machine::Record;
+    use atoll_api::Record;
 
     use super::*;
 

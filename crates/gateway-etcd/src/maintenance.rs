@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_base::checksum::crc32c_append;
 use atoll_base::{Code, Failure, Feature, NodeId, Revision};
 use atoll_client::Role;
@@ -11,7 +12,6 @@ use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{Answers, STREAM_QUEUE, responses_of};
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_transport::stub::etcdserverpb::maintenance_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use atoll_api::{KeyEnd, RangeQuery};
 use atoll_base::Revision;
 use atoll_runtime::mutex::lock;
-use atoll_state_machine::{KeyEnd, RangeQuery};
 use bytes::Bytes;
 
 const COUNTS_MAX: usize = 256;

@@ -7,14 +7,14 @@
 //! that waiter gets an error, never the lock (known failure T27). The transaction that creates the
 //! key also detects an empty queue; otherwise the client waits in `super::lock_queues`.
 
+use atoll_api::{
+    Compare, CompareTarget, DeleteOp, KeyEnd, KeyValue, Op, PutOp, RangePage, RangeQuery, Relation,
+    Reply, TxnOp, TxnResult, TxnStep,
+};
 use atoll_base::{LeaseId, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{refused, unexpected};
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, KeyEnd, KeyValue, Op, PutOp, RangePage, RangeQuery, Relation,
-    Reply, TxnOp, TxnResult, TxnStep,
-};
 use bytes::Bytes;
 use tonic::Status;
 

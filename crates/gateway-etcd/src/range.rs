@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::observer::user_with_share;
@@ -12,8 +14,6 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
 use atoll_runtime::diagnostics::{Recipient, ResponseMemory};
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

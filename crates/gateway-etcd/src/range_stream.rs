@@ -2,13 +2,13 @@
 //!
 //! A chunk is read only when the connection takes it, so a slow client holds no more than one.
 
+use atoll_api::RangeQuery;
 use atoll_base::{Failure, Revision};
 use atoll_client::observer::inherited;
 use atoll_cluster::Consistency;
 use atoll_gateway::etcd::refusal::refused;
 use atoll_gateway::etcd::translate::key_value;
 use atoll_gateway::streaming::Answers;
-use atoll_state_machine::RangeQuery;
 use atoll_wire::etcd::etcdserverpb as pb;
 use futures_util::future::BoxFuture;
 use futures_util::stream::try_unfold;

@@ -10,11 +10,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use atoll_api::{Expiries, KeyValue};
 use atoll_base::{Code, LeaseId, Revision, Rng, Timestamp};
 use atoll_cluster::Include;
 use atoll_gateway::etcd::refusal::refused;
 use atoll_gateway::etcd::translate;
-use atoll_state_machine::{Expiries, KeyValue};
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;

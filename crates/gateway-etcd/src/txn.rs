@@ -1,8 +1,8 @@
 //! Translates etcd's transactions and their results.
 
+use atoll_api::{Compare, CompareTarget, Relation, TxnOp, TxnResult, TxnStep};
 use atoll_base::Revision;
 use atoll_gateway::etcd::translate;
-use atoll_state_machine::{Compare, CompareTarget, Relation, TxnOp, TxnResult, TxnStep};
 use atoll_wire::etcd::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 use pb::request_op::Request;

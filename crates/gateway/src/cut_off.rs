@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::{KeyEnd, stream_home};
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client::Client;
 use atoll_cluster::{Catalog, Descriptor, RequestBody};
 use atoll_runtime::driver::NodeContext;
-use atoll_state_machine::{KeyEnd, stream_home};
 use bytes::Bytes;
 
 /// How often a call is checked while a link to a peer is down.

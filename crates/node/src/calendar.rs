@@ -7,11 +7,11 @@ mod cron_search;
 
 use std::ops::{Range, RangeInclusive};
 
+use atoll_api::control_op::Advance;
+use atoll_api::schedule::{Missed, Occurrence, Schedule, Timing};
+use atoll_api::unused_times::UnusedTimes;
 use atoll_base::{Code, Failure, injected_bug};
-use atoll_state_machine::control_op::Advance;
-use atoll_state_machine::schedule::{Missed, Occurrence, Schedule, Timing};
 use atoll_state_machine::stream::ScheduleState;
-use atoll_state_machine::unused_times::UnusedTimes;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};

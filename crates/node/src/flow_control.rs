@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{Op, Space, Target, TxnStep};
 use atoll_base::codec::Writer;
 use atoll_base::{Failure, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, LeaderlessOp, RequestBody, ShardRequest};
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{Op, Space, Target, TxnStep};
 use atoll_storage::engine::Backlog;
 
 /// The bytes per second of a lane at the smallest backlog, and how often that is halved on the way

@@ -14,9 +14,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use atoll_api::Reply;
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::{ResponseBody, ShardResponse};
-use atoll_state_machine::{Applied, MachineError, Reply, StateMachine};
+use atoll_state_machine::{Applied, MachineError, StateMachine};
 use atoll_storage::Engine;
 
 use crate::pending_request::PendingRequest;

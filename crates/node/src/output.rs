@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::{Event, Unsettled};
 use atoll_base::{KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId};
 use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::PeerMessage;
-use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::LogBatch;
 
 use crate::offload::Task;

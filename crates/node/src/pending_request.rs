@@ -1,8 +1,8 @@
 //! A request that awaits its response.
 
+use atoll_api::UserHash;
 use atoll_base::{Code, Epoch, Failure, NodeId, Time};
 use atoll_cluster::{CallerId, Descriptor, ResponseBody, ShardRequest, ShardResponse};
-use atoll_state_machine::UserHash;
 
 /// The response address, user and deadline of an admitted request.
 #[derive(Clone, Copy, Debug)]

@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::Bound;
 
+use atoll_api::KeyRange;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter, prefix_end};
 use atoll_base::{Epoch, KeyspaceId, LogIndex, ShardId, Term};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
 use atoll_raft::Membership;
-use atoll_state_machine::KeyRange;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 

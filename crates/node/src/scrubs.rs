@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{BatchReader, KeyRange};
 use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, ShardId, Time};
 use atoll_cluster::scrub::ScrubPosition;
+use atoll_state_machine::VersionStore;
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
-use atoll_state_machine::{BatchReader, KeyRange, VersionStore};
 use atoll_storage::engine::{FileVerifier, hash_pair};
 use atoll_storage::{EngineError, ReadView};
 use bytes::Bytes;

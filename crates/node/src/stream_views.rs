@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Failure, LogIndex, ShardId, Time};
-use atoll_cluster::ResponseBody;
-use atoll_state_machine::stream::StreamView;
-use atoll_state_machine::stream_view::{
+use atoll_api::KeyRange;
+use atoll_api::stream_view::{
     OpenedView, VIEW_KEPT_FOR, ViewOp, ViewQuery, ViewRequest, ViewResponse,
 };
-use atoll_state_machine::{KeyRange, StateMachine};
+use atoll_base::{Code, Failure, LogIndex, ShardId, Time};
+use atoll_cluster::ResponseBody;
+use atoll_state_machine::StateMachine;
+use atoll_state_machine::stream::StreamView;
 
 use crate::turn::TurnContext;
 

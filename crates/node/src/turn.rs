@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Event, KeyRange, TimeDispute, Unsettled};
 use atoll_base::{
     ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, Retry, ShardId, Time, Timestamp,
     injected_bug,
@@ -12,7 +13,7 @@ use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::{DiskState, Sink};
-use atoll_state_machine::{Event, KeyRange, StateMachine, TimeDispute, Unsettled};
+use atoll_state_machine::StateMachine;
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;

@@ -72,7 +72,7 @@ pub(crate) enum Packet {
     /// Requests a catalog newer than this revision from a peer.
     AskCatalog(Revision),
     /// A transaction on in-sync records, for the catalog's leader.
-    InSync(Box<atoll_state_machine::TxnOp>),
+    InSync(Box<atoll_api::TxnOp>),
     /// The response to that request.
     Catalog(Box<Catalog>),
 }

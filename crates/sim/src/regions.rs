@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use atoll_api::TxnOp;
 use atoll_base::{NodeId, Rng, ShardId, Time};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::region::{Region, RegionPolicy};
 use atoll_cluster::plan::region::{place, set_region};
-use atoll_state_machine::TxnOp;
 
 use crate::faults::{Fault, FaultKind, Planned};
 use crate::network::{Distances, Place};

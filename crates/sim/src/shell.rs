@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::pull_op::PullOp;
+use atoll_api::{Command, Op, StreamOp, Unsettled};
 use atoll_base::{
     Code, Epoch, Failure, Incarnation, KeyspaceId, LaneId, LogIndex, NodeId, Rng, ShardId,
 };
@@ -14,8 +16,6 @@ use atoll_cluster::{
 use atoll_node::Output;
 use atoll_raft::{Body, Role};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::pull_op::PullOp;
-use atoll_state_machine::{Command, Op, StreamOp, Unsettled};
 use atoll_storage::{LogHardState, LogRecord};
 use bytes::Bytes;
 

@@ -27,7 +27,7 @@ pub enum Effect {
     Waits {
         /// The id of the request.
         claim: LockRequestId,
-        /// Its place, for [`LockOp::ExpireWait`](crate::LockOp::ExpireWait).
+        /// Its place, for [`LockOp::ExpireWait`](atoll_api::LockOp::ExpireWait).
         place: u64,
         /// The wait timeout in milliseconds; `None` waits until the session ends.
         wait_ms: Option<u64>,
@@ -54,7 +54,7 @@ pub enum Effect {
     Delayed {
         /// The lock.
         lock: Bytes,
-        /// The delay's number, for [`LockOp::EndDelay`](crate::LockOp::EndDelay).
+        /// The delay's number, for [`LockOp::EndDelay`](atoll_api::LockOp::EndDelay).
         number: u64,
         /// The duration, in milliseconds.
         delay_ms: u64,

@@ -192,7 +192,7 @@ impl StateMachine {
     }
 
     /// The last use of the least recently used session, which decides when to propose
-    /// [`Op::ExpireSessions`](crate::Op::ExpireSessions).
+    /// [`Op::ExpireSessions`](atoll_api::Op::ExpireSessions).
     #[must_use]
     pub fn oldest_session_use(&self) -> Option<Timestamp> {
         self.sessions.oldest_use()

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::fake::{Fake, Fault};
+use atoll_api::{Command, CommandId, Op};
 use atoll_base::{ClientId, Sequence};
 use atoll_client::{
     Bytes, Code, Copies, EventKind, Failure, Happened, Keys, Keyspace, KeyspaceSpec, NewMessage,
@@ -13,7 +14,6 @@ use atoll_client::{
 };
 use atoll_cluster::RequestBody;
 use atoll_cluster::catalog::{ClusterRecord, Record};
-use atoll_state_machine::{Command, CommandId, Op};
 
 fn short() -> Options {
     Options { timeout: Duration::from_secs(5), ..Options::default() }

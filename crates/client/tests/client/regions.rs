@@ -6,6 +6,8 @@
 use std::time::Duration;
 
 use crate::fake::{Fake, Fault, address};
+use atoll_api::TxnStep;
+use atoll_api::{Command, CommandId, IntentOp, Op};
 use atoll_base::{ClientId, Sequence};
 use atoll_client::{
     Bytes, Client, Code, Happened, KeyspaceId, KeyspaceSpec, NodeId, Retry, TxnOutcome, TxnTicket,
@@ -13,8 +15,6 @@ use atoll_client::{
 };
 use atoll_cluster::RequestBody;
 use atoll_cluster::txn::Plan;
-use atoll_state_machine::TxnStep;
-use atoll_state_machine::{Command, CommandId, IntentOp, Op};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -197,10 +197,8 @@ fn anchor_is_the_first_publish_else_the_first_write_else_the_first_key() {
     assert_eq!(plan.anchor().unwrap().key, "compared");
     plan.then.extend(["first", "second"].map(|key| (at, TxnStep::put(key, ""))));
     assert_eq!(plan.anchor().unwrap().key, "first");
-    let publish = atoll_state_machine::StreamStep::Publish {
-        stream: "jobs".into(),
-        message: Default::default(),
-    };
+    let publish =
+        atoll_api::StreamStep::Publish { stream: "jobs".into(), message: Default::default() };
     plan.then.push((at, TxnStep::Stream(publish)));
     assert_eq!(plan.anchor().unwrap().key, "jobs");
 }

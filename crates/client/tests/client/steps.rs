@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use atoll_api::{Expiry, Op, TxnStep};
 use atoll_base::Rng;
 use atoll_client::{
     Appended, Bytes, Client, Code, Keys, KeyspaceSpec, NewMessage, PutOp, Retention, StreamOptions,
     Transaction,
 };
-use atoll_state_machine::{Expiry, Op, TxnStep};
 
 use crate::fake::Fake;
 

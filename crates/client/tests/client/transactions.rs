@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::fake::{Fake, Fault};
+use atoll_api::{Command, CommandId, Decision, IntentOp, Op, PartKey, PutOp, Unsettled};
 use atoll_base::{ClientId, Sequence};
 use atoll_client::{
     Bytes, Client, Code, Happened, KeyEnd, Keys, KeyspaceSpec, Options, RangeQuery, Revision,
     TxnOp, TxnOutcome, TxnResult, TxnStep, TxnTicket, when,
 };
 use atoll_cluster::RequestBody;
-use atoll_state_machine::{Command, CommandId, Decision, IntentOp, Op, PartKey, PutOp, Unsettled};
 
 /// A cluster whose keyspace `split` has four shards.
 async fn cluster() -> (Fake, Client) {
@@ -442,7 +442,7 @@ async fn closure_reads_again_after_its_commit_meets_a_lock() {
 }
 
 /// Refuses to commit intents, and reports their transactions.
-fn refuse_resolves(fake: &Fake) -> tokio::sync::mpsc::Receiver<atoll_state_machine::TxnId> {
+fn refuse_resolves(fake: &Fake) -> tokio::sync::mpsc::Receiver<atoll_api::TxnId> {
     let (sender, refused) = tokio::sync::mpsc::channel(1);
     fake.filter(move |request| {
         let RequestBody::Command(Command { op: Op::Intent(op), .. }) = &request.body else {

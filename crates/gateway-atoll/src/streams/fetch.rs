@@ -10,6 +10,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{
+    Delivery, JoinOp, LeaseOp, LeaseReply, StreamOp, Token, WorkerReport,
+    WorkerState as ProgramState, stream_home,
+};
 use atoll_base::{Code, Failure, Feature, Happened, Retry};
 use atoll_client::observer::{self, CallMemory, HeldBytes, inherited};
 use atoll_client::{Bytes, Client, Stream, StreamPosition};
@@ -18,10 +22,6 @@ use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_state_machine::stream::OPEN_MAX;
-use atoll_state_machine::{
-    Delivery, JoinOp, LeaseOp, LeaseReply, StreamOp, Token, WorkerReport,
-    WorkerState as ProgramState, stream_home,
-};
 use atoll_transport::call::encode_delivery;
 use atoll_wire::v1 as pb;
 use futures_util::StreamExt as _;

@@ -3,9 +3,9 @@
 //! The caller can forge it. That affects only workers of a consumer that it may use anyway, and
 //! `fetch` checks the right on the leases.
 
+use atoll_api::{Token, Worker};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, LeaseId};
-use atoll_state_machine::{Token, Worker};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 

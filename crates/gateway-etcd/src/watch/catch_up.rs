@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Keys, Watch, WatchResponse};
 use atoll_gateway::etcd::refusal::refused;
 use atoll_gateway::etcd::translate;
-use atoll_state_machine::KeyEnd;
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use prost::Message;

@@ -22,13 +22,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use atoll_api::{Event, EventKind, KeyEnd};
 use atoll_base::{Failure, Revision};
 use atoll_client::{Keys, Watch, WatchResponse};
 use atoll_gateway::etcd::translate;
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_state_machine::watch::{WatchId, WatchIndex};
-use atoll_state_machine::{Event, EventKind, KeyEnd};
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use prost::Message;

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::observer::CallMemory;
 use atoll_cluster::auth::Action;
@@ -23,7 +24,6 @@ use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
 use atoll_runtime::diagnostics::{Resource, ShareGuard};
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
-use atoll_state_machine::KeyEnd;
 use atoll_transport::stub::etcdserverpb::watch_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

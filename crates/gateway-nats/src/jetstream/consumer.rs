@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{ClusterFormat, Failure, Feature};
 use atoll_client::Stream;
 use atoll_client::pull::{
     PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
 };
-use atoll_state_machine::refusal::Refusal;
 use bytes::Bytes;
 use tokio::time::Instant;
 

@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_client::Stream;
 use atoll_client::pull::{PullInfo, PullOptions, Start};
@@ -9,7 +10,6 @@ use atoll_cluster::auth::SubjectUse;
 use atoll_cluster::subjects::Pattern;
 use atoll_runtime::driver::Clock;
 use atoll_runtime::jetstream_code::JsCode;
-use atoll_state_machine::refusal::Refusal;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;

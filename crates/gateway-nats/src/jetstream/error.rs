@@ -1,8 +1,8 @@
 //! The errors of JetStream's API. Clients match the numbers, and some of the texts.
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, Happened};
 use atoll_runtime::jetstream_code::JsCode;
-use atoll_state_machine::refusal::Refusal;
 use serde::Serialize;
 
 /// The field `error` of a response.

@@ -1,11 +1,11 @@
 //! The pause of a consumer. It is the same state that Atoll's own API sets, and not part of the
 //! stored configuration.
 
+use atoll_api::Expiry;
+use atoll_api::control_op::ControlOp;
 use atoll_base::{Failure, Timestamp};
 use atoll_client::ConsumerControl;
 use atoll_runtime::jetstream_code::JsCode;
-use atoll_state_machine::Expiry;
-use atoll_state_machine::control_op::ControlOp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, KeyRange, Op};
 use atoll_base::{Code, Failure, LeaseId};
 use atoll_client::Keyspace;
 use atoll_cluster::auth::{
@@ -12,7 +13,6 @@ use atoll_cluster::auth::{
 };
 use atoll_cluster::{Catalog, KeepAliveResponse, LeaseStatus};
 use atoll_runtime::mutex::lock;
-use atoll_state_machine::{KeyEnd, KeyRange, Op};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

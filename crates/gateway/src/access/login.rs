@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use atoll_api::KeyEnd;
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure};
 use atoll_client::password;
 use atoll_cluster::auth::{
@@ -11,8 +13,6 @@ use atoll_cluster::auth::{
 };
 use atoll_runtime::diagnostics::{Connection, Port, Requester, Role};
 use atoll_runtime::mutex::lock;
-use atoll_state_machine::KeyEnd;
-use atoll_state_machine::refusal::Refusal;
 use atoll_transport::TlsIdentity;
 use atoll_transport::link::{MEMBER_METADATA, NODE_CLAIM};
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};

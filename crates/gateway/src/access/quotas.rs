@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
+use atoll_api::Owner;
 use atoll_base::Failure;
 use atoll_cluster::auth::{Action, AuthMode, Check, Level};
 use atoll_cluster::quota::Readable;
-use atoll_state_machine::Owner;
 
 use super::Login;
 use super::login::CallerRights;

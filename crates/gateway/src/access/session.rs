@@ -6,12 +6,12 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
+use atoll_api::{Command, Description, KeyEnd, Op, Target, TxnStep, UserHash};
 use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
 use atoll_runtime::diagnostics::{Requester, Role};
-use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep, UserHash};
 use bytes::Bytes;
 
 use super::Stage;

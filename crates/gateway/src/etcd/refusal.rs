@@ -1,7 +1,7 @@
 //! etcd's errors. Its clients match both code and text.
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, Happened};
-use atoll_state_machine::refusal::Refusal;
 use atoll_transport::status::to_status;
 use tonic::{Code as Grpc, Status};
 

@@ -1,7 +1,7 @@
 //! Converts keys, ranges and operations between etcd's messages and the state machine's types.
 
+use atoll_api::{DeleteOp, KeyEnd, KeyValue, PutOp};
 use atoll_base::{LeaseId, Revision};
-use atoll_state_machine::{DeleteOp, KeyEnd, KeyValue, PutOp};
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 

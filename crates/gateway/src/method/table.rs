@@ -1,12 +1,12 @@
 //! The description of every gRPC method. The tests fail for one that is not listed.
 
+use atoll_api::{Command, KeyEnd, Op, PutOp};
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use atoll_client::TxnTicket;
 use atoll_cluster::RequestBody;
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::LeaseUse::{Attach, Revoke, Show};
 use atoll_cluster::auth::{Check, Denied, LeaseAt, Level, Rights};
-use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 use atoll_transport::call::{decode_delete, decode_leaderless, decode_put, decode_txn, range_end};
 use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb as lock};
 use atoll_wire::v1 as pb;

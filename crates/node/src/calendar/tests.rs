@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use atoll_state_machine::NewMessage;
+use atoll_api::NewMessage;
 
 use super::*;
 

@@ -8,11 +8,11 @@
 //! The engine therefore lists every group in which this node has voted. If a lost log section could
 //! belong to any shard, those in the engine but not in the log are damaged (known failure T14).
 
+use atoll_api::CHILD_START;
 use atoll_base::{LogIndex, NodeId, ShardId, Term, injected_bug};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Membership, Role};
-use atoll_state_machine::CHILD_START;
 use atoll_storage::{RecoveredShard, StoredLogLoss};
 
 use crate::lane::Lane;

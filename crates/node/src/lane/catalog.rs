@@ -15,14 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use atoll_api::{CHILD_START, Event, EventKind, KeyValue, Record};
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
-use atoll_state_machine::{
-    CHILD_START, Event, EventKind, KeyValue, MachineError, Record, StateMachine,
-};
+use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::{
     Engine, LogReaderHandle, LogRecord, RecoveredShard, ShardLog, StartReason, StoredLogLoss,
 };

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::{Description, Op, Space, Target};
 use atoll_base::{Code, Failure, Feature, NodeId, ShardId};
 use atoll_raft::Role;
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{Description, Op, Space, Target};
 
 use crate::lane::Lane;
 use crate::strict::replica::Replica;

@@ -1,10 +1,11 @@
 //! Read-only inspection of a lane, for the simulator, status pages and tests.
 
+use atoll_api::{KeyRange, StreamInfo, StreamStatus};
 use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
 use atoll_cluster::usage::CatchUp;
 use atoll_raft::{Counters, RaftCore};
-use atoll_state_machine::{KeyRange, StateMachine, StreamInfo, StreamStatus};
+use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use crate::lane::Lane;

@@ -7,9 +7,10 @@ pub(crate) mod scrub;
 
 use std::time::Duration;
 
+use atoll_api::Op;
 use atoll_base::{LogIndex, ShardId, Timestamp, injected_bug};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{ARCHIVE_SWEEP_INTERVAL, Op, StateMachine};
+use atoll_state_machine::{ARCHIVE_SWEEP_INTERVAL, StateMachine};
 
 use super::state::AfterPersist;
 use crate::lane::Lane;

@@ -10,9 +10,10 @@
 //!
 //! A replica of the left shard that finds no complete remnant is rebuilt from a snapshot.
 
+use atoll_api::{AbsorbOp, KeyRange, MergeOp};
 use atoll_base::{Entry, Epoch, ShardId, injected_bug};
 use atoll_cluster::{Descriptor, Merge};
-use atoll_state_machine::{AbsorbOp, KeyRange, MergeOp, StateMachine};
+use atoll_state_machine::StateMachine;
 use atoll_storage::LogRecord;
 
 use crate::lane::Lane;

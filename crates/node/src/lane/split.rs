@@ -22,10 +22,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{CHILD_START, SplitOp};
 use atoll_base::{LogIndex, ShardId, injected_bug};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
-use atoll_state_machine::{AppliedSplit, CHILD_START, MachineError, SplitOp, StateMachine};
+use atoll_state_machine::{AppliedSplit, MachineError, StateMachine};
 use atoll_storage::WriteBatch;
 use bytes::Bytes;
 

@@ -7,8 +7,8 @@
 //! applied anything from that entry on, so none differs. And a log that has the entry has all
 //! entries before it, which are the only ones that a client may have seen: the record can go.
 
+use atoll_api::BatchReader;
 use atoll_base::LogIndex;
-use atoll_state_machine::BatchReader;
 use atoll_storage::{RecoveredShard, ShardLog, StoredLogLoss};
 
 /// How much of the log is read at once.

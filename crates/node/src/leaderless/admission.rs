@@ -1,10 +1,10 @@
 //! Checks of a request to a leaderless shard that don't depend on the replica's state.
 
+use atoll_api::{Expiry, KeyEnd, Write};
 use atoll_base::{Code, Failure, Feature, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_replica::DiskState;
-use atoll_state_machine::{Expiry, KeyEnd, Write};
 use bytes::Bytes;
 
 use crate::pending_request::limit;

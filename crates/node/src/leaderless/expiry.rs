@@ -1,8 +1,9 @@
 //! Deletes the expired versions of a leaderless replica, one update at a time. Reads skip them
 //! before that, so this only frees space.
 
+use atoll_api::{Write, WritesWriter};
 use atoll_base::Timestamp;
-use atoll_state_machine::{OnDamage, Write, WritesWriter};
+use atoll_state_machine::OnDamage;
 
 use super::running::Running;
 use crate::error_text::text_of;

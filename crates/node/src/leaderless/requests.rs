@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, Replaces, Write, WritesWriter};
 use atoll_base::{
     Code, Epoch, Failure, Feature, Happened, NodeId, Retry, Timestamp, VersionVector, injected_bug,
 };
@@ -27,8 +28,8 @@ use atoll_cluster::{
     LeaderlessResult, ResponseBody,
 };
 use atoll_replica::SyncState;
+use atoll_state_machine::MachineError;
 use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite, Visits};
-use atoll_state_machine::{KeyEnd, MachineError, Replaces, Write, WritesWriter};
 
 use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;

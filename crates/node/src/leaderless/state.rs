@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use atoll_api::{Expiry, Replaces, Write};
 use atoll_base::{Epoch, LogIndex, NodeId, Rng, ShardId, Time, Timestamp, VersionVector};
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessResponse};
 use atoll_raft::Role;
 use atoll_replica::leaderless::Members;
 use atoll_replica::{LeaderlessGroup, SnapshotChunk};
+use atoll_state_machine::VersionStore;
 use atoll_state_machine::versions::{LoggedWrite, Visits};
-use atoll_state_machine::{Expiry, Replaces, VersionStore, Write};
 use atoll_storage::ReadView;
 use bytes::Bytes;
 

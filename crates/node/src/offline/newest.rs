@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::{BatchWriter, Command, Decision, IntentOp, KeyRange, Op};
 use atoll_base::{Entry, EntryKind, KeyspaceId};
 use atoll_cluster::Catalog;
-use atoll_state_machine::{BatchWriter, Command, Decision, IntentOp, KeyRange, Op, StateMachine};
+use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use super::strict::apply;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{AbsorbOp, KeyRange, Op};
 use atoll_base::{Entry, KeyspaceId, LogIndex, Role, ShardId};
 use atoll_cluster::Descriptor;
 use atoll_state_machine::{
-    AbsorbOp, Applied, Chunk, KeyRange, MachineError, MachineLimits, Op, SnapshotWriter,
-    StateMachine,
+    Applied, Chunk, MachineError, MachineLimits, SnapshotWriter, StateMachine,
 };
 use atoll_storage::Engine;
 

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use atoll_base::{ClientId, EntryKind, Epoch, Revision, Sequence, Term, Timestamp};
-use atoll_cluster::Catalog;
-use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
-use atoll_state_machine::{
+use atoll_api::{
     AbsorbOp, BatchWriter, Command, CommandId, IntentOp, KeyRange, MergeOp, Op, PartKey, PutOp,
     RangeQuery, SplitOp, TxnOp, TxnStep,
 };
+use atoll_base::{ClientId, EntryKind, Epoch, Revision, Sequence, Term, Timestamp};
+use atoll_cluster::Catalog;
+use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
 use atoll_storage::{
     LogBatch, LogOptions, LogRecord, LogWriter, MemDisk, MemEngine, StartReason, WriteBatch,
 };

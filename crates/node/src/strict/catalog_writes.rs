@@ -4,11 +4,12 @@
 //! until the whole log is applied, and is then proposed before any other command. Followers check
 //! nothing, so all builds apply the log alike.
 
+use atoll_api::{KeyEnd, KeyValue, Op, RangeQuery, TxnOp};
 use atoll_base::{Code, Failure, LogIndex, Retry, ShardId};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
 use atoll_cluster::plan::in_sync;
 use atoll_cluster::{Catalog, job};
-use atoll_state_machine::{KeyEnd, KeyValue, Op, RangeQuery, StateMachine, TxnOp};
+use atoll_state_machine::StateMachine;
 use atoll_storage::Engine;
 use bytes::Bytes;
 

@@ -18,17 +18,17 @@
 //! until the read succeeds. It is never safe for a write of an earlier term, which may have been
 //! acknowledged before a restart (DAMAGE-9).
 
+use atoll_api::control_op::{ControlId, ControlKind, ControlOp};
+use atoll_api::{
+    BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MergeOp, Op, Proposer, StreamOp,
+};
 use atoll_base::{
     Code, Entry, EntryKind, Failure, Feature, LogIndex, NodeId, Retry, Time, injected_bug,
 };
 use atoll_cluster::RequestBody;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_raft::{Progress, Role, SendState};
-use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
-use atoll_state_machine::{
-    ApplyBatch, BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op,
-    OwnWork, Proposer, StateMachine, StreamOp,
-};
+use atoll_state_machine::{ApplyBatch, MachineError, OwnWork, StateMachine};
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 

@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::{ConsumerInfo, KeyEnd, StreamInfo, Token, Worker, stream_home};
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::pull_query::{PullQuery, PullResponse};
 use atoll_state_machine::stream::{NewSubjects, Now, UNACKNOWLEDGED_MAX};
-use atoll_state_machine::{
-    ConsumerInfo, KeyEnd, StateMachine, StreamEffect, StreamInfo, Token, Worker, stream_home,
-};
+use atoll_state_machine::{StateMachine, StreamEffect};
 use bytes::Bytes;
 
 use super::schedules::read_controls;

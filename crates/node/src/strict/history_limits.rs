@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{HistoryLimits, ShardHistory};
 use atoll_base::{Feature, Revision, Timestamp};
 use atoll_cluster::ShardOptions;
-use atoll_state_machine::{HistoryLimits, ShardHistory, StateMachine};
+use atoll_state_machine::StateMachine;
 
 use crate::config::HISTORY_BYTES;
 use crate::turn::TurnContext;

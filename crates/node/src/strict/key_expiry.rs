@@ -1,7 +1,8 @@
 //! When to delete keys whose time to live is over. One batch is in the log at a time.
 
+use atoll_api::{BatchWriter, Command, Op};
 use atoll_base::Time;
-use atoll_state_machine::{BatchWriter, Command, Op, OwnWork};
+use atoll_state_machine::OwnWork;
 
 use super::replica::Replica;
 use super::state::Batch;

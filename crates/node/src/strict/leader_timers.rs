@@ -1,7 +1,8 @@
 //! Proposes the commands whose time has come on the leader: ends of leases, waits and deliveries.
 
+use atoll_api::{BatchWriter, Command};
 use atoll_base::Time;
-use atoll_state_machine::{BatchWriter, Command, OwnWork};
+use atoll_state_machine::OwnWork;
 
 use super::replica::Replica;
 use super::timers::{Due, RETRY_AFTER};

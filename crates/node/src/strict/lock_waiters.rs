@@ -6,14 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{KeyEnd, Leadership, LockReply, LockRequestId, LockRequestState, Reply, Token};
 use atoll_base::Retry;
 use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse, WATCH_CREDIT};
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{
-    Effect, KeyEnd, Leadership, LeaveReason, LockReply, LockRequestId, LockRequestState, Reply,
-    StateMachine, Token,
-};
+use atoll_state_machine::{Effect, LeaveReason, StateMachine};
 use bytes::Bytes;
 
 use crate::pending_request::PendingRequest;

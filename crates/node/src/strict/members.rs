@@ -21,11 +21,11 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::BatchWriter;
 use atoll_base::{Code, Failure, Feature, LogIndex, NodeId};
 use atoll_cluster::report::with_silent_nodes;
 use atoll_cluster::{ConfirmedMembers, Descriptor, ResponseBody};
 use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
-use atoll_state_machine::BatchWriter;
 
 use super::member_probe::{Evidence, Verdict, WAITING_FOR_IN_SYNC, silent_after};
 use super::replica::{Replica, not_leader};

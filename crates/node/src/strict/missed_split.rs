@@ -7,9 +7,10 @@
 //! state. The replica discards it as it does before it installs a snapshot. It keeps its log, since
 //! its removal may not be committed.
 
+use atoll_api::KeyRange;
 use atoll_base::NodeId;
 use atoll_raft::Role;
-use atoll_state_machine::{KeyRange, SnapshotWriter};
+use atoll_state_machine::SnapshotWriter;
 
 use super::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery, UserHash};
 use atoll_base::ordkey::{Direction, successor};
 use atoll_base::{Failure, Revision, Time};
 use atoll_cluster::CallerId;
-use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery, StateMachine, UserHash};
+use atoll_state_machine::StateMachine;
 use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
 

@@ -12,13 +12,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, TxnId, TxnOp};
 use atoll_base::{
     Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
 };
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
-use atoll_state_machine::{
-    Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, StateMachine, TxnId, TxnOp,
-};
+use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use super::history_limits::HistoryPolicy;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, Op, TxnStep};
 use atoll_base::{
     Code, Entry, EntryKind, Epoch, Failure, Happened, LogIndex, NodeId, Revision, ShardId, Term,
     Time, injected_bug,
@@ -11,10 +12,7 @@ use atoll_base::{
 use atoll_cluster::{CallerId, Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
-use atoll_state_machine::{
-    Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, OnDamage,
-    Op, StateMachine, TxnStep,
-};
+use atoll_state_machine::{Applied, MachineError, OnDamage, StateMachine};
 use bytes::Bytes;
 
 use super::damage;

@@ -7,6 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::command_codec::DEPTH_MAX;
+use atoll_api::control_op::ControlOp;
+use atoll_api::stream_view::{ViewOp, ViewRequest};
+use atoll_api::{
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
+    Place, Proposer, Reply, StepTarget, StreamOp, StreamStep, Target, TxnOp, TxnStep, Wait,
+    stream_home,
+};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Rng, ShardId, injected_bug,
 };
@@ -16,14 +24,7 @@ use atoll_cluster::{
 };
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
-use atoll_state_machine::command_codec::DEPTH_MAX;
-use atoll_state_machine::control_op::ControlOp;
-use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
-use atoll_state_machine::{
-    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, INTENT_BYTES_MAX, IntentOp, KeyEnd,
-    LeaseOp, LockOp, Op, Place, Proposer, Reply, StepTarget, StreamOp, StreamStep, Target, TxnOp,
-    TxnStep, Wait, stream_home,
-};
+use atoll_state_machine::INTENT_BYTES_MAX;
 use bytes::Bytes;
 
 use super::reads::ReadOp;
@@ -459,7 +460,7 @@ impl Replica {
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.timers.history.check(self.shard(), *revision, turn.now)
             }
-            Op::History(atoll_state_machine::HistoryOp::CompactForEtcd(revision))
+            Op::History(atoll_api::HistoryOp::CompactForEtcd(revision))
                 if turn.disk_full.is_none()
                     && self.state_machine().is_some_and(|it| !it.outlasts_etcd_compactions()) =>
             {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{Command, IntentOp, Op, TxnId};
 use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::ResponseBody;
 use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority};
-use atoll_state_machine::{Command, IntentOp, Op, TxnId};
 
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;

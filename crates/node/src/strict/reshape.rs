@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
 use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
 use atoll_cluster::{RequestBody, StreamQuery};
-use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, OwnWork, Reply, Target};
+use atoll_state_machine::OwnWork;
 
 use super::replica::Replica;
 use crate::error_text::text_of;

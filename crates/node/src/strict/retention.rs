@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{BatchWriter, HistoryOp, Op};
 use atoll_base::{Failure, Feature, LogIndex, Revision, Time, Timestamp, injected_bug};
-use atoll_state_machine::{BatchWriter, HistoryOp, Op, OwnWork, StateMachine};
+use atoll_state_machine::{OwnWork, StateMachine};
 
 use super::history_limits::HistoryPolicy;
 use super::replica::{Replica, ReplicaState};

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::TxnOp;
+use atoll_api::control_op::{ControlId, ControlKind, StreamControls};
 use atoll_base::{Failure, Time};
-use atoll_state_machine::control_op::{ControlId, ControlKind, StreamControls};
-use atoll_state_machine::{StateMachine, TxnOp};
+use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use crate::calendar::Calendar;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{IntentReply, Reply};
 use atoll_base::{Code, Entry, Failure, Happened, LogIndex, ShardId, Term, Time};
-use atoll_state_machine::{ApplyBatch, IntentReply, OwnWork, Reply};
+use atoll_state_machine::{ApplyBatch, OwnWork};
 
 use crate::turn::TurnContext;
 

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{KeyRange, TxnId, Unsettled};
 use atoll_base::{
     Entry, EntryKind, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time, Timestamp,
 };
-use atoll_state_machine::{KeyRange, StateMachine, TxnId, Unsettled};
+use atoll_state_machine::StateMachine;
 
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use atoll_api::control_op::{ControlId, ControlKind, ControlOp};
+use atoll_api::{Op, StreamOp};
 use atoll_base::{Time, Timestamp, injected_bug};
-use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
-use atoll_state_machine::{Op, StateMachine, StreamOp};
+use atoll_state_machine::StateMachine;
 
 use super::replica::Replica;
 use super::schedules::check_room;

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{BatchWriter, HistoryOp, Op};
 use atoll_base::{Failure, Feature, Time, Timestamp};
-use atoll_state_machine::{BatchWriter, HistoryOp, Op, TIME_AHEAD_MAX_MS};
+use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::replica::Replica;
 use crate::health::TimeTrust;

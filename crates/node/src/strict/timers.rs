@@ -19,17 +19,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use atoll_api::control_op::ControlId;
+use atoll_api::refusal::Refusal;
+use atoll_api::{DeliveryId, DeliveryState, LeaseOp, LockOp, Op, StreamOp};
 use atoll_base::{
     Code, Epoch, Failure, LeaseId, LogIndex, Revision, Term, Time, Timestamp, injected_bug,
 };
 use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::control_op::ControlId;
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{
-    DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op, StateMachine, StreamEffect,
-    StreamOp,
-};
+use atoll_state_machine::{Effect, Lease, StateMachine, StreamEffect};
 use bytes::Bytes;
 
 use super::deliveries::Deliveries;

@@ -8,15 +8,14 @@
 
 use std::collections::VecDeque;
 
+use atoll_api::access::Access;
+use atoll_api::{Event, EventKind, KeyRange, Target, TxnOp, TxnStep};
 use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::report::ShardSize;
 use atoll_cluster::usage::StoredSize;
 use atoll_cluster::{Consistency, RequestBody};
-use atoll_state_machine::access::Access;
-use atoll_state_machine::{
-    Event, EventKind, KeyRange, KeySize, StateMachine, Target, TxnOp, TxnStep,
-};
+use atoll_state_machine::{KeySize, StateMachine};
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 
@@ -252,7 +251,7 @@ fn first_written(txn: &TxnOp) -> Option<&Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_state_machine::Record;
+    use atoll_api::Record;
 
     use super::*;
 

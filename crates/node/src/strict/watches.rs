@@ -8,13 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{Event, EventKind, KeyEnd, KeyRange};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Retry, Revision, Time};
 use atoll_cluster::{CallerId, Include, ResponseBody, WATCH_CREDIT, WatchEvents, WatchSpec};
 use atoll_state_machine::watch::{PollLimits, WatchLimits};
 use atoll_state_machine::{
-    Event, EventKind, KeyEnd, KeyRange, MachineError, OnDamage, Poll, StateMachine, WatchEnd,
-    WatchHub, WatchId, WatchRequest,
+    MachineError, OnDamage, Poll, StateMachine, WatchEnd, WatchHub, WatchId, WatchRequest,
 };
 use bytes::Bytes;
 

@@ -16,13 +16,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::access::count_ranges;
+use atoll_api::{
+    BatchWriter, Command, IntentOp, KeyEnd, LockReply, Op, Reply, Target, TxnOp, TxnResult, Waits,
+};
 use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::{CallerId, ResponseBody};
-use atoll_state_machine::access::count_ranges;
-use atoll_state_machine::{
-    BatchWriter, Command, IntentOp, KeyEnd, LockReply, Op, Reply, StateMachine, Target, TxnOp,
-    TxnResult, Waits,
-};
+use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use super::delay::WriteDelay;

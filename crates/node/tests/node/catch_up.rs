@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_api::{Command, DeleteOp, KeyEnd, Op};
 use atoll_base::{NodeId, Role, ShardId};
 use atoll_cluster::catalog::balance::{Move, MoveReason};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
@@ -11,7 +12,6 @@ use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::{RequestBody, plan};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_replica::PeerBody;
-use atoll_state_machine::{Command, DeleteOp, KeyEnd, Op};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 use crate::lost_engine::lose_engine;

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use crate::lanes::{Cluster, DATA, SECOND};
+use atoll_api::{Command, CommandId, Expiry, KeyEnd, Op, PutOp};
 use atoll_base::{ClientId, ClusterFormat, Code, Epoch, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
     CallerId, Consistency, Include, RequestBody, ResponseBody, ShardRequest, WatchSpec,
 };
 use atoll_node::{Input, Maintenance};
-use atoll_state_machine::{Command, CommandId, Expiry, KeyEnd, Op, PutOp};
 use atoll_storage::MemDisk;
 use bytes::Bytes;
 

@@ -12,6 +12,10 @@ mod transactions;
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 
+use atoll_api::{
+    Command, CommandId, DeleteOp, Expiry, KeyEnd, Op, PutOp, Replaces, Reply, TxnOp, TxnStep,
+    VersionId, Write,
+};
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{
     ClientId, Code, Direction, Failure, NodeId, Sequence, ShardId, Time, VersionVector,
@@ -25,10 +29,6 @@ use atoll_node::records::salvage;
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
 use atoll_replica::PeerBody;
-use atoll_state_machine::{
-    Command, CommandId, DeleteOp, Expiry, KeyEnd, Op, PutOp, Replaces, Reply, TxnOp, TxnStep,
-    VersionId, Write,
-};
 use atoll_storage::{Engine, MemEngine, Tree};
 use bytes::Bytes;
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{Command, DeleteOp, KeyEnd, LeaseOp, Op, PutOp};
 use atoll_base::{Epoch, LeaseId, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::health::Health;
 use atoll_node::{Input, Limits, Maintenance};
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{Command, DeleteOp, KeyEnd, LeaseOp, Op, PutOp};
 use atoll_storage::engine::Backlog;
 
 use crate::lanes::{Cluster, DATA, SECOND};

@@ -1,12 +1,12 @@
 //! A leader keeps its history within limits, and reads that have begun survive that.
 
-use atoll_base::{Code, Direction, Failure, Revision};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_node::Maintenance;
-use atoll_state_machine::{
+use atoll_api::{
     Command, DeleteOp, HistoryLimits, HistoryOp, KeyEnd, KeyRange, Op, RangePage, RangeQuery,
     ShardHistory,
 };
+use atoll_base::{Code, Direction, Failure, Revision};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_node::Maintenance;
 
 use crate::lanes::{Cluster, DATA, SECOND};
 

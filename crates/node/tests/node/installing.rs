@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{Command, Op, PutOp};
 use atoll_base::{NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::report::WAITING_FOR_ANOTHER_SNAPSHOT;
@@ -9,7 +10,6 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Body;
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{Command, Op, PutOp};
 use bytes::Bytes;
 
 use crate::lanes::{Cluster, DATA, SECOND};

@@ -1,13 +1,13 @@
 //! What a lane does while another thread applies a large entry.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use atoll_api::{
+    Command, Compare, CompareTarget, DeleteOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Reply,
+};
 use atoll_base::{Code, LeaseId, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::{Input, Limits, Maintenance};
-use atoll_state_machine::{
-    Command, Compare, CompareTarget, DeleteOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Reply,
-};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 

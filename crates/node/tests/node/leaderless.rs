@@ -3,6 +3,7 @@
 
 use std::ops::Bound::Unbounded;
 
+use atoll_api::{Expiry, KeyEnd, Replaces, Write};
 use atoll_base::{Code, ShardId, VersionVector};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
@@ -12,7 +13,7 @@ use atoll_cluster::{
 use atoll_node::health::{Health, TimeTrust};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_replica::PeerBody;
-use atoll_state_machine::{Expiry, KeyEnd, MachineLimits, Replaces, Write};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::{Direction, Engine, Tree};
 
 use crate::lanes::{Cluster, SECOND};

@@ -4,17 +4,17 @@
 use std::time::Duration;
 
 use crate::lanes::{Cluster, DATA, SECOND};
-use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, NodeId, Sequence};
-use atoll_cluster::{
-    Include, KeepAliveResponse, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
-};
-use atoll_node::Maintenance;
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Command, CommandId, Decision, DeliveryId, Guard, GuardedOp, IntentOp, JoinOp,
     KeyEnd, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op,
     PartKey, PutOp, RangeQuery, Reply, StreamOp, StreamOptions, StreamStep, Token, TxnId, TxnOp,
     TxnStep, Wait, Worker,
 };
+use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, NodeId, Sequence};
+use atoll_cluster::{
+    Include, KeepAliveResponse, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
+};
+use atoll_node::Maintenance;
 use bytes::Bytes;
 
 const A: LeaseId = LeaseId(1);

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
+use atoll_api::{
+    AcquireOp, Command, CommandId, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd,
+    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MarkOp, Mode, Op, Owner, PartKey, PutOp,
+    RangeQuery, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
+};
 use atoll_base::{ClientId, Failure, KeyspaceId, LeaseId, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{CallerId, MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery};
 use atoll_node::{Input, Limits, Maintenance};
-use atoll_state_machine::{
-    AcquireOp, Command, CommandId, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd,
-    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, Owner,
-    PartKey, PutOp, RangeQuery, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait,
-    Worker,
-};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 use crate::lanes::{Cluster, DATA, SECOND};

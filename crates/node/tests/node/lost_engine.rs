@@ -3,13 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use crate::lanes::{Cluster, DATA, SECOND};
+use atoll_api::Write;
 use atoll_base::{NodeId, ShardId, VersionVector};
 use atoll_cluster::plan::{KeyspaceSpec, members};
 use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, Protocol, RequestBody, plan};
 use atoll_node::Maintenance;
 use atoll_node::records::RecordsCopy;
 use atoll_raft::Role;
-use atoll_state_machine::Write;
 use atoll_storage::{Engine, MemEngine};
 
 const ONE: NodeId = NodeId(1);

@@ -1,12 +1,12 @@
 //! Membership changes: join, promotion, removal, retirement and rejoining.
 
+use atoll_api::{Command, Op, PutOp};
 use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time};
 use atoll_cluster::plan::members;
 use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::Maintenance;
 use atoll_raft::{Body, Role};
 use atoll_replica::PeerBody;
-use atoll_state_machine::{Command, Op, PutOp};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 

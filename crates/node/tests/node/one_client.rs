@@ -6,11 +6,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_api::{Command, Op, PutOp};
 use atoll_base::NodeId;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::OMITTED_MESSAGE_DELAY;
-use atoll_state_machine::{Command, Op, PutOp};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 

@@ -1,6 +1,7 @@
 //! Primary-backup shards: the in-sync set under failures, member changes, splits and recovery.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+use atoll_api::{Command, KeyEnd, Op, PutOp};
 use atoll_base::{ClusterFormat, Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody, WatchSpec};
@@ -8,7 +9,6 @@ use atoll_node::health::Health;
 use atoll_node::{Input, Maintenance, RaftSettings};
 use atoll_raft::{Body, Role};
 use atoll_replica::PeerBody;
-use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 
 use crate::lanes::{Cluster, SECOND};
 

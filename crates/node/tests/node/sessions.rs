@@ -2,11 +2,12 @@
 
 use std::ops::Bound;
 
+use atoll_api::increment::Increment;
+use atoll_api::{Command, CommandId, Reply};
 use atoll_base::{ClientId, NodeId, Sequence, Time};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::{Limits, Maintenance};
-use atoll_state_machine::increment::Increment;
-use atoll_state_machine::{Command, CommandId, MachineLimits, Reply};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::{Direction, Engine, Tree};
 
 use crate::lanes::{Cluster, DATA, SECOND};

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use atoll_api::{Command, KeyEnd, LeaseOp, Op};
 use atoll_base::{Code, Epoch, LeaseId, NodeId, Revision, ShardId, Time};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::merge::{self, Step};
@@ -10,7 +11,7 @@ use atoll_cluster::{
 };
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, StateMachine};
+use atoll_state_machine::StateMachine;
 use atoll_storage::MemDisk;
 use bytes::{Buf, Bytes};
 

@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::lanes::{Cluster, DATA, SECOND};
+use atoll_api::{
+    AcquireOp, Command, Guard, GuardedOp, KeyEnd, LeaseOp, LockInfo, LockOp, LockReply,
+    LockRequestId, Mode, Op, PutOp, Reply, Token, TxnOp, TxnStep, Wait,
+};
 use atoll_base::{Code, Epoch, LeaseId, NodeId, Revision};
 use atoll_cluster::{
     CallerId, Include, RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT,
     WatchSpec,
 };
 use atoll_node::Maintenance;
-use atoll_state_machine::{
-    AcquireOp, Command, Guard, GuardedOp, KeyEnd, LeaseOp, LockInfo, LockOp, LockReply,
-    LockRequestId, Mode, Op, PutOp, Reply, Token, TxnOp, TxnStep, Wait,
-};
 use bytes::Bytes;
 
 /// The caller of this file's requests. The test cluster uses caller 1.

@@ -2,11 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use atoll_api::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
+use atoll_api::{Command, KeyRange, Op, StreamOp, StreamOptions};
 use atoll_base::{ClusterFormat, Code, Failure, NodeId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
-use atoll_state_machine::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
-use atoll_state_machine::{Command, KeyRange, Op, StreamOp, StreamOptions};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 

@@ -1,16 +1,16 @@
 //! Costly requests that arrive together are spread over several turns.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use atoll_api::pull_op::{Extras, PullOp};
+use atoll_api::pull_query::PullQuery;
+use atoll_api::{
+    Command, Compare, CompareTarget, KeyEnd, NewMessage, Op, PutOp, Relation, Reply, StreamOp,
+    StreamOptions,
+};
 use atoll_base::{NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_node::{Limits, Maintenance};
-use atoll_state_machine::pull_op::{Extras, PullOp};
-use atoll_state_machine::pull_query::PullQuery;
-use atoll_state_machine::{
-    Command, Compare, CompareTarget, KeyEnd, NewMessage, Op, PutOp, Relation, Reply, StreamOp,
-    StreamOptions,
-};
 use bytes::Bytes;
 
 use crate::lanes::{Cluster, DATA};

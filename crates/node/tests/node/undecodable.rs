@@ -2,12 +2,12 @@
 //! decoder on their way, like those of the leader's own gateways.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use atoll_api::{
+    Command, Guard, GuardedOp, IntentOp, LeaseOp, Op, PutOp, Token, TxnId, TxnOp, TxnStep,
+};
 use atoll_base::{ClientId, Code, Happened, KeyspaceId, LeaseId, Revision, Sequence, ShardId};
 use atoll_cluster::RequestBody;
 use atoll_node::Maintenance;
-use atoll_state_machine::{
-    Command, Guard, GuardedOp, IntentOp, LeaseOp, Op, PutOp, Token, TxnId, TxnOp, TxnStep,
-};
 
 use crate::lanes::{Cluster, DATA};
 

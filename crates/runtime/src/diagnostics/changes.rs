@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use atoll_api::{
+    IntentReply, KeyEnd, LeaseOp, LeaseReply, Op, Reply, StepTarget, StreamOp, Target, TxnOp,
+    TxnResult, TxnStep,
+};
 use atoll_base::{Happened, Role, ShardId};
 use atoll_client::observer::{OnResponse, Response};
 use atoll_cluster::{
     Catalog, Descriptor, LeaderlessOp, LeaderlessResult, RequestBody, ResponseBody,
-};
-use atoll_state_machine::{
-    IntentReply, KeyEnd, LeaseOp, LeaseReply, Op, Reply, StepTarget, StreamOp, Target, TxnOp,
-    TxnResult, TxnStep,
 };
 use atoll_wire::v1 as pb;
 use bytes::Bytes;

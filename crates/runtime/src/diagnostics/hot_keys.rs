@@ -128,8 +128,8 @@ impl HotKeys {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::KeyEnd;
     use atoll_base::ShardId;
-    use atoll_state_machine::KeyEnd;
 
     use super::*;
 

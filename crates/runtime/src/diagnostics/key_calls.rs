@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::{Command, Op};
 use atoll_base::ShardId;
 use atoll_client::observer::Response;
 use atoll_cluster::RequestBody;
-use atoll_state_machine::{Command, Op};
 use bytes::Bytes;
 
 use super::clients::Api;

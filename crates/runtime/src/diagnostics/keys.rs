@@ -1,10 +1,10 @@
 //! The keys, the size and the name of a request to a shard.
 
+use atoll_api::{Description, KeyEnd, LoadData, Op, StepTarget, Target, TxnOp, TxnStep};
 use atoll_base::ShardId;
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::description::RequestKeys;
 use atoll_cluster::{Catalog, LeaderlessOp, RequestBody};
-use atoll_state_machine::{Description, KeyEnd, LoadData, Op, StepTarget, Target, TxnOp, TxnStep};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
@@ -203,8 +203,8 @@ pub(super) fn name_of(shard: ShardId, body: &RequestBody) -> Option<&'static str
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::{Command, KeyValue, LoadOp};
     use atoll_base::Revision;
-    use atoll_state_machine::{Command, KeyValue, LoadOp};
 
     use super::*;
 

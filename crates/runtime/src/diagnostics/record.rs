@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::pull_op::PullReply;
+use atoll_api::{Command, LeaseOp, LeaseReply, Op, Reply};
 use atoll_base::{Code, ShardId};
 use atoll_client::observer::{OnResponse, Response, StageTimes};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::pull_op::PullReply;
-use atoll_state_machine::{Command, LeaseOp, LeaseReply, Op, Reply};
 use atoll_wire::v1 as pb;
 
 use super::changes;

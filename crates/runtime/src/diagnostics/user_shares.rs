@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
+use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::description::RequestKeys;
-use atoll_state_machine::KeyEnd;
 use atoll_transport::limits::share_of_user;
 use atoll_transport::user_counts::{Held, UserCounts};
 

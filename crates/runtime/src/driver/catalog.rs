@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use atoll_api::Event;
 use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, ShardId};
 use atoll_cluster::auth::Auth;
 use atoll_cluster::catalog::Founding;
@@ -10,7 +11,6 @@ use atoll_cluster::catalog::region::Region;
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
 use atoll_node::Input;
 use atoll_raft::Role;
-use atoll_state_machine::Event;
 use atoll_transport::link::{Links, Peer};
 use tokio::sync::watch;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use atoll_api::{Event, HistoryOp, Op};
 use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_replica::{PeerMessage, Vitals};
-use atoll_state_machine::{Event, HistoryOp, Op};
 use atoll_storage::Engine;
 use atoll_transport::link::{Links, PeerSink};
 

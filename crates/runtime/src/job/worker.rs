@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::TxnOp;
 use atoll_base::NodeId;
 use atoll_client::{Client, Code, Failure, JobsFeed, Keyspace, Lease, LeaseState};
 use atoll_cluster::job::plan::{self, Outcome};
@@ -12,7 +13,6 @@ use atoll_cluster::job::{
     ClaimRecord, DoneRecord, FailRecord, Fit, JobId, KEYSPACE, Phase, Step, Task, choose,
 };
 use atoll_job::{JobError, Progress};
-use atoll_state_machine::TxnOp;
 use tokio::task::JoinSet;
 
 use super::cleanup::sweep;

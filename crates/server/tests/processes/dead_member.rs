@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{Command, Op, TxnOp};
 use atoll_client::{Client, NodeId, ShardId};
 use atoll_cluster::RequestBody;
 use atoll_cluster::plan::{self, merge};
-use atoll_state_machine::{Command, Op, TxnOp};
 
 use crate::harness::{Cluster, done, eventually};
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{LeaseOp, Op, Owner};
 use atoll_client::{
     Client, Code, Failure, Keys, Keyspace, NewMessage, Previous, Secret, StreamOptions, TxnStep,
 };
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{LeaseOp, Op, Owner};
 use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_wire::v1 as pb;
 use futures_util::{StreamExt as _, stream};
@@ -357,8 +357,8 @@ async fn bulk_commands_outlast_their_timeout_at_a_rate_quota() {
     expect(&cluster, &rewind, 0, "20 restored").await;
     // A batch is admitted whole, and the rate then refuses all requests for four seconds.
     for reader in ["export", "job run wordcount --input=keyspace:default"] {
-        let puts = (0..20).map(|n| atoll_state_machine::TxnStep::put(format!("k{n}"), "v"));
-        let txn = atoll_state_machine::TxnOp { then: puts.collect(), ..Default::default() };
+        let puts = (0..20).map(|n| atoll_api::TxnStep::put(format!("k{n}"), "v"));
+        let txn = atoll_api::TxnOp { then: puts.collect(), ..Default::default() };
         default.apply(Op::Txn(txn)).await.unwrap();
         let before = refusals(&cluster, "rate");
         let output = run(&cluster, &format!("{reader} --timeout 3")).await;

@@ -10,7 +10,7 @@ use crate::harness::{Cluster, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 
-async fn settings(client: &Client) -> (Settings, Vec<atoll_state_machine::HistoryOp>) {
+async fn settings(client: &Client) -> (Settings, Vec<atoll_api::HistoryOp>) {
     let catalog = client.newest_catalog().await.expect("the catalog");
     let shards = client.keyspace("totals").history().await.expect("the history");
     (Settings::of(&catalog, "totals"), shards[0].1.settings())

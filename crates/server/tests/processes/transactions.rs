@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::{Command, IntentOp, Op};
 use atoll_base::Failure;
 use atoll_client::link::{
     BoxFuture, Call, CallSink, Connection, Connector, Link, RemoteLinks, Reply,
 };
 use atoll_client::{Client, Code, NewMessage, StreamOptions, TxnResult, TxnTicket};
 use atoll_cluster::RequestBody;
-use atoll_state_machine::{Command, IntentOp, Op};
 use tokio::sync::Notify;
 
 use super::harness::{Cluster, done, within};

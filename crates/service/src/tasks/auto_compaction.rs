@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::Command;
 use atoll_base::{Revision, ShardId, Time};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_runtime::config::{NodeConfig, Retention};
 use atoll_runtime::driver::{LocalCaller, NodeContext};
-use atoll_state_machine::Command;
 
 /// The longest time between two samples, and the pause after a compaction by count, as in etcd.
 const INTERVAL_MAX: Duration = Duration::from_mins(5);

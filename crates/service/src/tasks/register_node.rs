@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Failure, Incarnation, ShardId};
 use atoll_client::{Client, NodeRecord, when};
 use atoll_cluster::catalog::{Founding, Record, RecordKey};
@@ -13,7 +14,6 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_runtime::backoff;
 use atoll_runtime::config::{Member, NodeConfig};
 use atoll_runtime::driver::{LocalCaller, NodeContext};
-use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
 
 /// The pause before another attempt.
 const PAUSE: Duration = Duration::from_secs(1);

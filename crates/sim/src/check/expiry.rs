@@ -3,8 +3,8 @@
 //! Source: EXPIRY-1 and EXPIRY-2. These rules use no clock: the time of a version never changes, an
 //! expired version stays deleted, and only short TTLs run out. `true_time` checks when they do.
 
+use atoll_api::Expiry;
 use atoll_base::Timestamp;
-use atoll_state_machine::Expiry;
 
 use super::Violation;
 

@@ -213,8 +213,8 @@ fn is_needed(catalog: &Catalog, shard: ShardId, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::{TxnOp, TxnStep};
     use atoll_cluster::plan::{self, BootstrapNode, balance};
-    use atoll_state_machine::{TxnOp, TxnStep};
 
     use super::*;
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_state_machine::pull_op::Sent;
+use atoll_api::pull_op::Sent;
 
 use super::Violation;
 

@@ -4,8 +4,8 @@
 //! whatever shard they belong to, so a replica that is made or rebuilt over another one's keys
 //! destroys them.
 
+use atoll_api::KeyRange;
 use atoll_base::{KeyspaceId, NodeId, ShardId};
-use atoll_state_machine::KeyRange;
 
 use super::Violation;
 

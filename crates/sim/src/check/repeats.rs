@@ -3,8 +3,8 @@
 //! Source: SESSION-1 and SESSION-6. Each command adds 1 to a counter that nothing else writes, and
 //! the next one begins when it has a result. So the checker knows the counter.
 
-use atoll_state_machine::Reply;
-use atoll_state_machine::increment::Increment;
+use atoll_api::Reply;
+use atoll_api::increment::Increment;
 
 use super::{Violation, require};
 

@@ -4,11 +4,12 @@
 //! Source: invariant SHARD-3 (`atoll_node`, module `split`). Afterwards the parent's log may be
 //! compacted, so a member that loses power may be unable to recreate the child from it.
 
+use atoll_api::{TxnOp, TxnStep};
 use atoll_base::{NodeId, cov_mark};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::Role;
-use atoll_state_machine::{StateMachine, TxnOp, TxnStep};
+use atoll_state_machine::StateMachine;
 use atoll_storage::MemEngine;
 
 use super::{Violation, require};

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use atoll_api::{Version, VersionId, Write};
 use atoll_base::{ReplicaId, Timestamp, VersionVector};
 use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::versions::{DeletedCollections, read_writes};
-use atoll_state_machine::{Version, VersionId, Write};
 use bytes::Bytes;
 
 use super::{Violation, require};

@@ -1,10 +1,8 @@
 //! Where the accounts of the cross-shard transaction workload are stored.
 
+use atoll_api::{Compare, CompareTarget, KeyEnd, KeyRange, KeyValue, PutOp, Relation, TxnStep};
 use atoll_base::{KeyspaceId, Revision, ShardId};
 use atoll_cluster::Descriptor;
-use atoll_state_machine::{
-    Compare, CompareTarget, KeyEnd, KeyRange, KeyValue, PutOp, Relation, TxnStep,
-};
 use bytes::Bytes;
 
 use super::ClientContext;

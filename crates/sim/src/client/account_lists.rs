@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::KeyValue;
 use atoll_base::Happened;
 use atoll_cluster::txn::Outcome;
-use atoll_state_machine::KeyValue;
 
 use super::ClientContext;
 use super::account_group::{Account, Group};

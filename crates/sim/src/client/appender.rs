@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use atoll_api::Reply;
 use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, ResponseBody};
-use atoll_state_machine::Reply;
 
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};

@@ -1,10 +1,10 @@
 //! The catalog that the operator writes first, and the records of nodes that join later.
 
+use atoll_api::{PutOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Incarnation, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::{NextRecord, NodeRecord, Record, ShardRecord};
 use atoll_cluster::plan::{self, BootstrapNode};
-use atoll_state_machine::{PutOp, TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -4,16 +4,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::consumer_control::ConsumerLimits;
+use atoll_api::control_op::ControlOp;
+use atoll_api::schedule::{DUE_HEADER, Schedule};
+use atoll_api::{
+    Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
+    StreamOptions, Token, Worker, WorkerReport, WorkerState,
+};
 use atoll_base::{Code, LeaseId, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
-};
-use atoll_state_machine::consumer_control::ConsumerLimits;
-use atoll_state_machine::control_op::ControlOp;
-use atoll_state_machine::schedule::{DUE_HEADER, Schedule};
-use atoll_state_machine::{
-    Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
-    StreamOptions, Token, Worker, WorkerReport, WorkerState,
 };
 use bytes::Bytes;
 

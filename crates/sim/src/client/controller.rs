@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use atoll_base::{Code, Failure, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::operation::Operation;
 use atoll_cluster::plan::operation::unfinished;
@@ -18,7 +19,6 @@ use atoll_cluster::usage::{ClusterUsage, LaneUsage};
 use atoll_cluster::{Catalog, Consistency, LaneAddress, RequestBody, ResponseBody};
 use atoll_controller::balance::{Action, Planner, SplitAt};
 use atoll_controller::operation::{ActionStep, OperationPlanner, Query, Request, Response, Step};
-use atoll_state_machine::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
 
 use super::ClientContext;

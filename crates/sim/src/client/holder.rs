@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, LeaseId, Rng, ShardId, Time};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Guard, GuardedOp, LeaseOp, LeaseReply, LockOp, LockReply, LockRequestId, Mode, Op,
     PutOp, Reply, Token, Wait,
 };
+use atoll_base::{Code, LeaseId, Rng, ShardId, Time};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
 
 use super::agent::Caller;

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, RangeQuery, Reply};
 use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyEnd, RangeQuery, Reply};
 use bytes::Bytes;
 
 use super::agent::Caller;

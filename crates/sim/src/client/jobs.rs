@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Revision, Rng, ShardId};
-use atoll_cluster::{Consistency, RequestBody};
-use atoll_state_machine::{
+use atoll_api::{
     Command, Compare, CompareTarget, DeleteOp, KeyEnd, Op, PutOp, RangeQuery, Relation, TxnOp,
     TxnStep,
 };
+use atoll_base::{Revision, Rng, ShardId};
+use atoll_cluster::{Consistency, RequestBody};
 use bytes::Bytes;
 
 use super::record::Pair;

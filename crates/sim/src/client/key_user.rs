@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::{Op, RangePage, Reply};
 use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Op, RangePage, Reply};
 
 use super::ClientContext;
 use super::agent::Caller;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::{Expiry, KeyEnd, Replaces, VersionId, Write};
 use atoll_base::{NodeId, Rng, Time, VersionVector};
 use atoll_cluster::{
     Copies, Descriptor, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
@@ -10,7 +11,6 @@ use atoll_cluster::{
 };
 use atoll_raft::Role;
 use atoll_state_machine::versions::ListQuery;
-use atoll_state_machine::{Expiry, KeyEnd, Replaces, VersionId, Write};
 use bytes::Bytes;
 
 use super::ClientContext;

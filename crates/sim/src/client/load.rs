@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{Op, PutOp, RangeQuery};
 use atoll_base::{Epoch, NodeId, Rng, ShardId, Time};
 use atoll_cluster::{
     CallerId, Consistency, RequestBody, ResponseBody, ShardRequest, ShardResponse, routing,
 };
-use atoll_state_machine::{Op, PutOp, RangeQuery};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClientId, Retry, Rng, Sequence};
-use atoll_cluster::ResponseBody;
-use atoll_state_machine::increment::Increment;
-use atoll_state_machine::{
+use atoll_api::increment::Increment;
+use atoll_api::{
     Expiry, KeyEnd, NewMessage, Op, PutOp, RangeQuery, StreamOp, StreamOptions, StreamStep, TxnOp,
     TxnStep,
 };
+use atoll_base::{ClientId, Retry, Rng, Sequence};
+use atoll_cluster::ResponseBody;
 use bytes::Bytes;
 
 use super::ClientContext;

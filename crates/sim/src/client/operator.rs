@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::{Compare, CompareTarget, KeyEnd, Op, PutOp, Relation, Reply, TxnOp, TxnStep};
 use atoll_base::{NodeId, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::KeyspaceRecord;
 use atoll_cluster::catalog::balance::{NodeMode, NodePolicy};
@@ -17,9 +18,6 @@ use atoll_cluster::report::{NodeReport, Reports};
 use atoll_cluster::{Catalog, Consistency, Descriptor, Protocol, RequestBody, ResponseBody};
 use atoll_controller::balance::replacement;
 use atoll_raft::Role;
-use atoll_state_machine::{
-    Compare, CompareTarget, KeyEnd, Op, PutOp, Relation, Reply, TxnOp, TxnStep,
-};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -1,9 +1,9 @@
 //! Reads all accounts as of a past time, as the client library does (TXN-8): asks every shard for its
 //! revisions until two rounds agree, and then reads each account at its revision.
 
+use atoll_api::KeyRange;
 use atoll_base::{Failure, Revision, Timestamp};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::KeyRange;
 
 use super::ClientContext;
 use super::account_group::Group;

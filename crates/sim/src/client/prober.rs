@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::{Command, DeleteOp, KeyEnd, Op, Reply, TxnOp};
 use atoll_base::{Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Rng, ShardId, Time};
 use atoll_cluster::call::{Call, CommandIds, Retries};
 use atoll_cluster::retry::{RetryPolicy, Target};
@@ -16,7 +17,6 @@ use atoll_cluster::{
     CallerId, Catalog, Consistency, Descriptor, Protocol, RequestBody, ResponseBody, ShardRequest,
     ShardResponse,
 };
-use atoll_state_machine::{Command, DeleteOp, KeyEnd, Op, Reply, TxnOp};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -4,13 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::pull_op::{Conditional, Extras, PullOp, PullOptions, PullReply, Start, Verdict};
+use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Seen, Select};
+use atoll_api::{NewMessage, Op, Reply, StreamOp, StreamOptions};
 use atoll_base::{Code, Rng, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::pull_op::{
-    Conditional, Extras, PullOp, PullOptions, PullReply, Start, Verdict,
-};
-use atoll_state_machine::pull_query::{PullQuery, PullResponse, Scanned, Seen, Select};
-use atoll_state_machine::{NewMessage, Op, Reply, StreamOp, StreamOptions};
 use bytes::Bytes;
 
 use super::ClientContext;

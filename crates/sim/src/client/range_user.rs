@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
+use atoll_api::{
+    AcquireOp, Command, Expiry, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply,
+    LockRequestId, Mode, NewMessage, Op, PutOp, RangeQuery, Reply, StreamOp, StreamOptions,
+    StreamReply, Token, Wait,
+};
 use atoll_base::{
     ClientId, Code, Failure, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
 };
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
-use atoll_state_machine::{
-    AcquireOp, Command, Expiry, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply,
-    LockRequestId, Mode, NewMessage, Op, PutOp, RangeQuery, Reply, StreamOp, StreamOptions,
-    StreamReply, Token, Wait,
-};
 use bytes::Bytes;
 
 use super::ClientContext;

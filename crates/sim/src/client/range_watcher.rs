@@ -1,8 +1,8 @@
 //! Watches one key from shard to shard, on any replica. Its versions must arrive without a gap.
 
+use atoll_api::{EventKind, KeyEnd};
 use atoll_base::{NodeId, Revision, Rng};
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse};
-use atoll_state_machine::{EventKind, KeyEnd};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use atoll_api::KeyValue;
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor};
-use atoll_state_machine::KeyValue;
 
 use crate::check::Violation;
 use crate::check::bank::Bank;

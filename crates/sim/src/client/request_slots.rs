@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::CommandId;
 use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId, Time};
 use atoll_cluster::call::{CommandIds, IdPool, Next, Retries};
 use atoll_cluster::retry::{RetryPolicy, Target};
 use atoll_cluster::{
     CallerId, Protocol, RequestBody, ResponseBody, ShardRequest, ShardResponse, routing,
 };
-use atoll_state_machine::CommandId;
 
 use super::retrying_call::{End, RetryingCall};
 use super::{ClientContext, jobs};

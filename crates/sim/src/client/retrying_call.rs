@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{CommandId, PartKey};
 use atoll_base::{ClientId, Epoch, Failure, NodeId, Sequence, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::Request;
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{CommandId, PartKey};
 
 /// A call to start.
 #[derive(Debug)]

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, LeaseId, Revision, Rng, ShardId, Time, Timestamp};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::{
+use atoll_api::{
     Expiry, JoinOp, KeyEnd, KeyRange, LeaseOp, LeaseReply, NewMessage, Op, PutOp, RangeQuery,
     Reply, StreamOp, StreamOptions, Token, TxnOp, TxnStep, Worker,
 };
+use atoll_base::{Code, Failure, LeaseId, Revision, Rng, ShardId, Time, Timestamp};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
 use super::ClientContext;

@@ -5,14 +5,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::{CommandId, IntentReply, KeyEnd, RangeQuery, Reply, TxnResult, TxnStep, Unsettled};
 use atoll_base::{Code, Failure, Revision, Rng, ShardId, Timestamp};
 use atoll_cluster::call::IdPool;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
 use atoll_cluster::txn::{self, Division, Outcome, Plan, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{
-    CommandId, IntentReply, KeyEnd, RangeQuery, Reply, TxnResult, TxnStep, Unsettled,
-};
 
 use super::ClientContext;
 use super::account_group::{Account, GROUPS_MAX, Group, unchanged, write};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::KeyEnd;
 use atoll_base::{Epoch, NodeId, Revision, Rng, ShardId, Time};
 use atoll_cluster::{CallerId, Include, RequestBody, ShardRequest, ShardResponse, WatchSpec};
-use atoll_state_machine::KeyEnd;
 use bytes::Bytes;
 
 use super::ClientContext;

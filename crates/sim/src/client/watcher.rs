@@ -1,9 +1,9 @@
 //! Simulated watchers: each watches a key range, resumes after its last complete revision and is
 //! checked batch by batch.
 
+use atoll_api::{EventKind, KeyEnd};
 use atoll_base::{NodeId, Revision, Rng, ShardId};
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse, WatchEvents};
-use atoll_state_machine::{EventKind, KeyEnd};
 
 use super::ClientContext;
 use super::agent::Agent;

@@ -6,15 +6,15 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::{
+    Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
+    StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker, WorkerReport,
+    WorkerState, dead_letters_of,
+};
 use atoll_base::{ClientId, Code, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
-};
-use atoll_state_machine::{
-    Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker, WorkerReport,
-    WorkerState, dead_letters_of,
 };
 use bytes::Bytes;
 

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{KeyRange, KeyValue};
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{Revision, Rng, Time, injected_bug};
 use atoll_cluster::cache::{Access, Cache};
-use atoll_state_machine::{KeyRange, KeyValue};
 use bytes::Bytes;
 
 use crate::check::Violation;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{Command, Event, KeyRange, LeaseOp, Op, Reply, TxnOp, TxnStep};
 use atoll_base::{LeaseId, NodeId, Rng, ShardId, Time, Timestamp};
 use atoll_cluster::job::plan::{self, Outcome};
 use atoll_cluster::job::{
@@ -14,7 +15,6 @@ use atoll_cluster::job::{
     ResultLocation, Step, Task, choose,
 };
 use atoll_job::{Job, PartSummary};
-use atoll_state_machine::{Command, Event, KeyRange, LeaseOp, Op, Reply, TxnOp, TxnStep};
 use atoll_storage::MemEngine;
 
 use super::shard::Shard;

@@ -1,9 +1,8 @@
 //! An unreplicated state machine on an engine without faults.
 
+use atoll_api::{BatchWriter, Command, Event, KeyRange, Reply};
 use atoll_base::{Entry, EntryKind, KeyspaceId, ShardId, Term, Timestamp};
-use atoll_state_machine::{
-    BatchWriter, Command, Event, KeyRange, MachineLimits, Reply, StateMachine,
-};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use atoll_storage::{Engine, MemEngine};
 
 pub(super) struct Shard {

@@ -2,10 +2,10 @@
 
 use std::fmt::{self, Write};
 
+use atoll_api::{Command, Op};
 use atoll_base::{Failure, NodeId};
 use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{Command, Op};
 
 use crate::faults::{Damage, Direction, Fault, Reach};
 use crate::value::decode_value;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::Event;
 use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
 use atoll_node::Input;
 use atoll_raft::Role;
-use atoll_state_machine::Event;
 use atoll_storage::Engine;
 
 use super::node::SimNode;

@@ -1,14 +1,14 @@
 //! The last phase of some runs: without clients, all data is deleted and no history is kept. Then
 //! the nodes must become small by themselves (`check::size`).
 
+use atoll_api::{
+    Command, DeleteOp, HistoryLimits, HistoryOp, KeyRange, LeaseOp, Op, PutOp, RangeQuery, StreamOp,
+};
 use atoll_base::ordkey::successor;
 use atoll_base::{Epoch, ShardId, Time};
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_node::Input;
-use atoll_state_machine::{
-    Command, DeleteOp, HistoryLimits, HistoryOp, KeyRange, LeaseOp, Op, PutOp, RangeQuery,
-    StateMachine, StreamOp,
-};
+use atoll_state_machine::StateMachine;
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -57,9 +57,8 @@ fn undo(state: &StateMachine, range: &KeyRange, engine: &dyn Engine) -> Vec<Op> 
     ops.extend(leases.map(|(id, _)| Op::Lease(LeaseOp::Revoke { id })));
     let key = range.start.clone().max(Bytes::from_static(&[0]));
     let others = RangeQuery::new(successor(&key), range.key_end());
-    let is_last = |it: Option<atoll_state_machine::KeyValue>| {
-        it.is_some_and(|it| it.mod_revision == state.revision())
-    };
+    let is_last =
+        |it: Option<atoll_api::KeyValue>| it.is_some_and(|it| it.mod_revision == state.revision());
     if state.range(engine.view().as_ref(), &others).is_ok_and(|page| !page.kvs.is_empty()) {
         ops.push(Op::Delete(DeleteOp { key: others.start, end: others.end, prev_kv: false }));
     } else if !state.get(engine, &key, None).is_ok_and(is_last) {

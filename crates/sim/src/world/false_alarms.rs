@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::TimeDispute;
 use atoll_base::{NodeId, Rng, ShardId, cov_mark};
 use atoll_node::RaftSettings;
 use atoll_replica::DiskState;
-use atoll_state_machine::TimeDispute;
 
 use super::{SimNode, World};
 use crate::check::availability::Availability;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{Command, Op, TxnOp};
 use atoll_base::{NodeId, ShardId};
 use atoll_cluster::{RequestBody, plan};
 use atoll_raft::InSyncRecord;
-use atoll_state_machine::{Command, Op, TxnOp};
 
 use super::node::SimNode;
 use crate::fabric::{Fabric, Packet};

@@ -11,11 +11,11 @@ mod round_trips;
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_api::{Op, TxnOp};
 use atoll_base::{Failure, NodeId, Rng, ShardId};
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
 use atoll_node::{Limits, Maintenance, RaftSettings};
-use atoll_state_machine::{Op, TxnOp};
 use atoll_storage::LogOptions;
 
 use super::agents::Agents;

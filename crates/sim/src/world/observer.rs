@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::{Event, EventKind};
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_node::{LogWrite, Output};
 use atoll_raft::{Body, InSyncRecord, Message};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{Event, EventKind};
 use atoll_storage::{LogRecord, Recovered, StartReason, StoredLogLoss};
 
 use super::leaderless_observer::LeaderlessObserver;

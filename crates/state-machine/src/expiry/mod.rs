@@ -1,7 +1,7 @@
 //! Keys with a time to live. Since format 3.
 //!
 //! A version of a key stores the time at which it expires. When the earliest time has come on its
-//! wall clock, the leader proposes [`Op::ExpireKeys`](crate::Op::ExpireKeys), which deletes keys as
+//! wall clock, the leader proposes [`Op::ExpireKeys`](atoll_api::Op::ExpireKeys), which deletes keys as
 //! any delete does: with a revision, history and watch events. Reads never look at a clock.
 //!
 //! Both commands use the stamp of their own entry, not the largest stamp of the log, so a clock
@@ -69,7 +69,7 @@ impl ApplyBatch<'_> {
 }
 
 impl StateMachine {
-    /// When the leader must propose [`Op::ExpireKeys`](crate::Op::ExpireKeys) next. No key expires
+    /// When the leader must propose [`Op::ExpireKeys`](atoll_api::Op::ExpireKeys) next. No key expires
     /// before that time.
     #[must_use]
     pub fn next_key_expiry(&self) -> Option<Timestamp> {

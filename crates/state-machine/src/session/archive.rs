@@ -23,7 +23,7 @@ use crate::state_machine::StateMachine;
 
 /// A bucket with this many sessions takes no new client. They fill it even without their replies.
 pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
-/// How often a shard that archives sessions needs an [`Op::ExpireSessions`](crate::Op::ExpireSessions).
+/// How often a shard that archives sessions needs an [`Op::ExpireSessions`](atoll_api::Op::ExpireSessions).
 pub const ARCHIVE_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The stored buckets that one such command visits. Its time decides where it begins.
 const SWEPT_BUCKETS: u64 = 256;

@@ -36,7 +36,7 @@
 //! message (see `jetstream/expire.rs`).
 //!
 //! A shard follows the rules of cluster format 2 until it applies
-//! [`Op::UpgradeRules`](crate::Op::UpgradeRules), which its leader proposes ahead of the first
+//! [`Op::UpgradeRules`](atoll_api::Op::UpgradeRules), which its leader proposes ahead of the first
 //! command in format 3. Those rules must not change, since released builds apply them too:
 //!
 //! | | format 2 | format 3 |

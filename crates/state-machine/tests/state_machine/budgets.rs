@@ -1,13 +1,14 @@
 //! What a command may cost (BUDGET-1, BUDGET-2), and commands that only an older build has logged.
 
-use atoll_base::{ClientId, Code, Epoch, KeyspaceId, LeaseId, Sequence};
-use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start};
-use atoll_state_machine::{
+use atoll_api::pull_op::{Extras, Keep, PullOp, PullOptions, Start};
+use atoll_api::{
     AcquireOp, Command, Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryOp,
-    IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op,
-    PartKey, PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp,
-    TxnStep, Wait, Worker,
+    IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, LockRequestId, Mode, NewMessage, Op, PartKey, PutOp,
+    RangeQuery, Relation, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait,
+    Worker,
 };
+use atoll_base::{ClientId, Code, Epoch, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 use crate::support::Replica;

@@ -5,11 +5,13 @@
 use std::ops::Bound;
 
 use crate::support::Replica;
+use atoll_api::{
+    AbsorbOp, Command, DeleteOp, Event, KeyEnd, KeyRange, MergeOp, Op, PutOp, SplitOp, TxnOp,
+    TxnStep,
+};
 use atoll_base::{Epoch, KeyspaceId, Revision, Rng, ShardId};
 use atoll_state_machine::{
-    AbsorbOp, Command, DeleteOp, Event, KeyEnd, KeyRange, MachineLimits, MergeOp, Op, Poll,
-    PollLimits, PutOp, SplitOp, StateMachine, TxnOp, TxnStep, WatchHub, WatchId, WatchLimits,
-    WatchRequest,
+    MachineLimits, Poll, PollLimits, StateMachine, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;

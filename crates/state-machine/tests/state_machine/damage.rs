@@ -2,13 +2,15 @@
 
 use std::ops::Bound::Unbounded;
 
+use atoll_api::increment::Increment;
+use atoll_api::refusal::Refusal;
+use atoll_api::{
+    Command, Compare, CompareTarget, DeleteOp, Event, Expiry, KeyEnd, LeaseOp, NewMessage, Op,
+    PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, TxnOp, TxnStep,
+};
 use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Timestamp};
-use atoll_state_machine::increment::Increment;
-use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, DeleteOp, Event, Expiry, KeyEnd, LeaseOp, MachineLimits,
-    NewMessage, OnDamage, Op, Poll, PollLimits, PutOp, RangeQuery, Relation, Reply, StreamOp,
-    StreamOptions, TxnOp, TxnStep, WatchHub, WatchId, WatchLimits, WatchRequest,
+    MachineLimits, OnDamage, Poll, PollLimits, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use crate::support::Replica;
-use atoll_base::{ClientId, Epoch, KeyspaceId, Revision, Rng, Sequence, ShardId, Timestamp};
-use atoll_state_machine::{
+use atoll_api::{
     AbsorbOp, Command, Decision, DeleteOp, Expiry, IntentOp, KeyEnd, KeyRange, LoadData, LoadOp,
-    MachineLimits, MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnId,
-    TxnOp, TxnStep,
+    MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, TxnId, TxnOp, TxnStep,
 };
+use atoll_base::{ClientId, Epoch, KeyspaceId, Revision, Rng, Sequence, ShardId, Timestamp};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 

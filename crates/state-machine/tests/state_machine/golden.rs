@@ -7,19 +7,20 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crate::support::{Replica, identified, random};
+use atoll_api::{
+    AbsorbOp, AcquireOp, BatchReader, BatchWriter, Busy, Command, CommandId, CommitRecord, Compare,
+    CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryLimits, HistoryOp, IntentOp,
+    IntentReply, KeyEnd, KeyRange, KeyValue, LeaseOp, LeaseReply, LockHolder, LockOp, LockReply,
+    LockRequestId, MarkOp, MergeOp, Mode, Op, OwnedOp, PartKey, Proposer, PutOp, RangePage,
+    RangeQuery, Relation, Reply, Right, Space, SplitOp, Swept, Token, TxnId, TxnOp, TxnResult,
+    TxnStep, ValidTokens, Wait,
+};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{
     ClientId, ClusterFormat, Code, Epoch, Failure, KeyspaceId, LeaseId, LogIndex, NodeId, Revision,
     Rng, Sequence, ShardId, Term, Timestamp,
 };
-use atoll_state_machine::{
-    AbsorbOp, AcquireOp, BatchReader, BatchWriter, Busy, Chunk, Command, CommandId, CommitRecord,
-    Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryLimits, HistoryOp,
-    IntentOp, IntentReply, KeyEnd, KeyRange, KeyValue, LeaseOp, LeaseReply, LockHolder, LockOp,
-    LockReply, LockRequestId, MachineLimits, MarkOp, MergeOp, Mode, Op, OwnedOp, PartKey, Proposer,
-    PutOp, RangePage, RangeQuery, Relation, Reply, Right, Space, SplitOp, Swept, Token, TxnId,
-    TxnOp, TxnResult, TxnStep, ValidTokens, Wait,
-};
+use atoll_state_machine::{Chunk, MachineLimits};
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
 
@@ -192,8 +193,8 @@ fn history_and_marks() -> [(&'static str, Op); 6] {
 
 fn commit_once() -> Op {
     let TxnId { client, sequence } = txn_id();
-    Op::CommitOnce(Box::new(atoll_state_machine::CommitOnceOp {
-        request: atoll_state_machine::CommandId {
+    Op::CommitOnce(Box::new(atoll_api::CommitOnceOp {
+        request: atoll_api::CommandId {
             client,
             sequence,
             first_unacknowledged: Sequence(298),

@@ -1,13 +1,14 @@
 //! Increments, alone and as steps.
 
+use atoll_api::increment::Increment;
+use atoll_api::refusal::cause;
+use atoll_api::{
+    Command, Decision, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
+    Reply, TxnId, TxnOp, TxnStep,
+};
 use atoll_base::codec::Writer;
 use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, Revision, Sequence};
-use atoll_state_machine::increment::Increment;
-use atoll_state_machine::refusal::cause;
-use atoll_state_machine::{
-    Command, Decision, IntentOp, IntentReply, KeyEnd, LeaseOp, MachineLimits, Op, PartKey, PutOp,
-    RangeQuery, Reply, TxnId, TxnOp, TxnStep,
-};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::Engine;
 use std::time::Duration;
 

@@ -2,14 +2,15 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, identified};
-use atoll_base::{ClientId, Code, KeyspaceId, LeaseId, Sequence};
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Appended, Command, CommandId, CommitOnceOp, CommitRecord, Compare, CompareTarget,
     Decision, DeleteOp, DeliveryId, Guard, GuardedOp, IntentOp, IntentReply, JoinOp, KeyEnd,
-    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, Mode, NewMessage, Op,
-    PartKey, PutOp, RangeQuery, Relation, Reply, StateMachine, StreamOp, StreamOptions,
-    StreamReply, StreamStep, Token, TxnId, TxnOp, TxnResult, TxnStep, Wait, Worker,
+    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op, PartKey, PutOp,
+    RangeQuery, Relation, Reply, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnId,
+    TxnOp, TxnResult, TxnStep, Wait, Worker,
 };
+use atoll_base::{ClientId, Code, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use bytes::Bytes;
 
 const TXN: TxnId = TxnId { client: ClientId(5), sequence: Sequence(3) };

@@ -5,11 +5,11 @@ use std::ops::Bound::Unbounded;
 
 use crate::support::model::{Model, assert_same};
 use crate::support::{Replica, SHARD, random};
-use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Rng};
-use atoll_state_machine::{
-    Command, DeleteOp, KeyEnd, KeyRange, MachineLimits, Op, PutOp, RangeQuery, Reply, StateMachine,
-    TxnOp, TxnStep,
+use atoll_api::{
+    Command, DeleteOp, KeyEnd, KeyRange, Op, PutOp, RangeQuery, Reply, TxnOp, TxnStep,
 };
+use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Rng};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use atoll_storage::{Direction, Engine, MemEngine, Tree};
 use bytes::Bytes;
 

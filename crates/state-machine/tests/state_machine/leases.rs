@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, SHARD, random};
-use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Rng, Term};
-use atoll_state_machine::{
-    AcquireOp, Command, DeleteOp, Effect, EventKind, Guard, GuardedOp, KeyEnd, KeyRange, LeaseOp,
-    LeaseReply, LeaveReason, LockOp, LockReply, LockRequestId, LockRequestState, MachineLimits,
-    Mode, Op, PutOp, Reply, StateMachine, Token, TxnOp, TxnStep, Wait,
+use atoll_api::{
+    AcquireOp, Command, DeleteOp, EventKind, Guard, GuardedOp, KeyEnd, KeyRange, LeaseOp,
+    LeaseReply, LockOp, LockReply, LockRequestId, LockRequestState, Mode, Op, PutOp, Reply, Token,
+    TxnOp, TxnStep, Wait,
 };
+use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Rng, Term};
+use atoll_state_machine::{Effect, LeaveReason, MachineLimits, StateMachine};
 use atoll_storage::{Engine, MemEngine, Tree, WriteBatch};
 use bytes::Bytes;
 

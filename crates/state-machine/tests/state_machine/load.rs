@@ -2,13 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::support::Replica;
+use atoll_api::{
+    Command, ConsumerPosition, KeyValue, LoadData, LoadOp, Message, Op, PutOp, Reply, Retention,
+    StreamOptions,
+};
 use atoll_api::{Expiry, LeaseOp, LeaseReply, LoadLeaseOp};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{Code, LeaseId, Revision, Timestamp};
-use atoll_state_machine::{
-    Command, ConsumerPosition, KeyValue, LoadData, LoadOp, MachineLimits, Message, Op, PutOp,
-    Reply, Retention, StreamOptions,
-};
+use atoll_state_machine::MachineLimits;
 
 fn command(revision: u64, data: LoadData) -> Command {
     Command::anonymous(Op::Load(LoadOp { revision: Revision(revision), data }))

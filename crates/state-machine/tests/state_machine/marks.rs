@@ -2,12 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::Replica;
-use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Retry};
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyRange, LeaseOp, LockOp, LockReply,
-    LockRequestId, MachineLimits, MarkOp, Mode, Op, PutOp, Reply, Swept, Token, TxnOp, TxnStep,
-    ValidTokens, Wait,
+    LockRequestId, MarkOp, Mode, Op, PutOp, Reply, Swept, Token, TxnOp, TxnStep, ValidTokens, Wait,
 };
+use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Retry};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 const SESSION: LeaseId = LeaseId(1);

@@ -2,11 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, random};
-use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Revision, Rng, ShardId};
-use atoll_state_machine::{
-    AbsorbOp, Command, CommitRecord, IntentOp, IntentReply, KeyRange, LeaseOp, LeaseReply,
-    MachineLimits, MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnOp,
+use atoll_api::{
+    AbsorbOp, Command, CommitRecord, IntentOp, IntentReply, KeyRange, LeaseOp, LeaseReply, MergeOp,
+    Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, TxnOp,
 };
+use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Revision, Rng, ShardId};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use bytes::Bytes;
 
 const RIGHT: ShardId = ShardId(9);
@@ -142,7 +143,7 @@ fn grant_to(user: &str, id: u64) -> Op {
     let mut op =
         Op::Lease(LeaseOp::Grant { id: Some(LeaseId(id)), ttl_ms: 5000, lock_delay_ms: 0 });
     let (user, host, has_share) = (user.to_owned(), "::1".to_owned(), user != "root");
-    op.replace_owner(|| Some(atoll_state_machine::Owner { user, host, has_share }));
+    op.replace_owner(|| Some(atoll_api::Owner { user, host, has_share }));
     op
 }
 

@@ -4,11 +4,10 @@
 use std::ops::Range;
 
 use crate::support::Replica;
+use atoll_api::{Command, NewMessage, Op, Reply, StreamOp, StreamOptions, StreamReply};
 use atoll_base::{Code, Epoch, KeyspaceId};
+use atoll_state_machine::MachineLimits;
 use atoll_state_machine::stream::PUBLISH_BYTES_MAX;
-use atoll_state_machine::{
-    Command, MachineLimits, NewMessage, Op, Reply, StreamOp, StreamOptions, StreamReply,
-};
 use atoll_storage::Tree;
 use bytes::Bytes;
 

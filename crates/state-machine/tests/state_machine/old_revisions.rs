@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use crate::support::Replica;
+use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, RangeQuery};
 use atoll_base::{Direction, Rng};
-use atoll_state_machine::{DeleteOp, KeyEnd, MachineLimits, Op, PutOp, RangeQuery};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::Engine;
 use bytes::Bytes;
 

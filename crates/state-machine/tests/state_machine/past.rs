@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{ClientId, Code, Epoch, KeyspaceId, Revision, Rng, Sequence, Timestamp};
-use atoll_state_machine::{
-    CLOCK_SKEW_MAX_MS, Decision, DeleteOp, HistoryOp, IntentOp, IntentReply, KeyEnd, MachineLimits,
-    Op, PartKey, PutOp, Reply, TxnId, TxnOp, TxnStep,
+use atoll_api::{
+    CLOCK_SKEW_MAX_MS, Decision, DeleteOp, HistoryOp, IntentOp, IntentReply, KeyEnd, Op, PartKey,
+    PutOp, Reply, TxnId, TxnOp, TxnStep,
 };
+use atoll_base::{ClientId, Code, Epoch, KeyspaceId, Revision, Rng, Sequence, Timestamp};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 use crate::support::{Replica, identified};

@@ -1,10 +1,10 @@
 //! The place of a refusal in stored replies.
 
-use atoll_base::codec::Writer;
-use atoll_state_machine::{
-    Command, HistoryOp, IntentOp, IntentReply, MachineLimits, Op, Place, PutOp, Reply, TxnOp,
-    TxnStep,
+use atoll_api::{
+    Command, HistoryOp, IntentOp, IntentReply, Op, Place, PutOp, Reply, TxnOp, TxnStep,
 };
+use atoll_base::codec::Writer;
+use atoll_state_machine::MachineLimits;
 
 use crate::support::{Replica, identified};
 

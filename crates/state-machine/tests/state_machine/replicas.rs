@@ -2,10 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, SHARD, identified, open, random};
+use atoll_api::{Command, KeyRange, Op, Reply};
 use atoll_base::{Entry, EntryKind, KeyspaceId, LogIndex, Rng, Term};
-use atoll_state_machine::{
-    Chunk, Command, KeyRange, MachineError, MachineLimits, Op, Reply, SnapshotWriter, StateMachine,
-};
+use atoll_state_machine::{Chunk, MachineError, MachineLimits, SnapshotWriter, StateMachine};
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
 

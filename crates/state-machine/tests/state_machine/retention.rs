@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use crate::support::{Replica, random};
+use atoll_api::{Command, DeleteOp, HistoryLimits, HistoryOp, KeyEnd, Op, PutOp};
 use atoll_base::{Epoch, Revision, Rng, Timestamp};
-use atoll_state_machine::{
-    Command, DeleteOp, HistoryLimits, HistoryOp, KeyEnd, MachineLimits, Op, PutOp,
-};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 const MIDDLE: Bytes = Bytes::from_static(b"m");

@@ -4,10 +4,13 @@
 use std::collections::BTreeMap;
 
 use crate::support::Replica;
+use atoll_api::{
+    Command, DeleteOp, Event, EventKind, HistoryOp, KeyEnd, KeyRange, Op, RangeQuery, TxnOp,
+    TxnStep,
+};
 use atoll_base::{Epoch, KeyspaceId, Revision, Rng};
 use atoll_state_machine::{
-    Command, DeleteOp, Event, EventKind, HistoryOp, KeyEnd, KeyRange, MachineLimits, Op, Poll,
-    PollLimits, RangeQuery, TxnOp, TxnStep, WatchHub, WatchId, WatchLimits, WatchRequest,
+    MachineLimits, Poll, PollLimits, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;

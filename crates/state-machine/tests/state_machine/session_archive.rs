@@ -1,11 +1,12 @@
 //! Exactly once with more clients than a shard keeps in memory (SESSION-6).
 
-use atoll_base::{Code, Epoch, KeyspaceId, Rng, Timestamp};
-use atoll_state_machine::increment::Increment;
-use atoll_state_machine::{
-    Command, CommandId, CommitOnceOp, Decision, HistoryOp, IntentOp, MachineLimits, Op, PartKey,
-    PutOp, Reply, TxnOp, TxnStep,
+use atoll_api::increment::Increment;
+use atoll_api::{
+    Command, CommandId, CommitOnceOp, Decision, HistoryOp, IntentOp, Op, PartKey, PutOp, Reply,
+    TxnOp, TxnStep,
 };
+use atoll_base::{Code, Epoch, KeyspaceId, Rng, Timestamp};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::{Engine, Tree, WriteBatch};
 
 use crate::support::{Replica, identified};

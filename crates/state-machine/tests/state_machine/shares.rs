@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
-use atoll_state_machine::control_op::ControlOp;
-use atoll_state_machine::schedule::Schedule;
-use atoll_state_machine::{
+use atoll_api::control_op::ControlOp;
+use atoll_api::schedule::Schedule;
+use atoll_api::{
     AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, JoinOp, KeyEnd,
-    LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op, Owner, PartKey, PutOp,
-    RangeQuery, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait, Worker,
+    LeaseOp, LockOp, LockRequestId, Mode, NewMessage, Op, Owner, PartKey, PutOp, RangeQuery, Reply,
+    StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait, Worker,
 };
+use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::MachineLimits;
 
 use crate::support::Replica;
 

@@ -2,11 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, entry, identified};
+use atoll_api::{CHILD_START, Command, DeleteOp, KeyEnd, KeyRange, Op, PutOp, Reply, SplitOp};
 use atoll_base::{Entry, Epoch, KeyspaceId, LogIndex, Revision, Rng, ShardId};
-use atoll_state_machine::{
-    CHILD_START, Command, DeleteOp, KeyEnd, KeyRange, MachineLimits, Op, PutOp, Reply, SplitOp,
-    StateMachine,
-};
+use atoll_state_machine::{MachineLimits, StateMachine};
 use bytes::Bytes;
 
 const CHILD: ShardId = ShardId(9);

@@ -2,12 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::Replica;
-use atoll_base::{Code, LeaseId, Timestamp};
-use atoll_state_machine::stream::{DELAY_MS_MAX, OPEN_MAX};
-use atoll_state_machine::{
-    Command, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply, StreamOp, StreamOptions, Token,
-    Worker,
+use atoll_api::{
+    Command, JoinOp, LeaseOp, NewMessage, Op, Reply, StreamOp, StreamOptions, Token, Worker,
 };
+use atoll_base::{Code, LeaseId, Timestamp};
+use atoll_state_machine::MachineLimits;
+use atoll_state_machine::stream::{DELAY_MS_MAX, OPEN_MAX};
 use bytes::Bytes;
 
 const NAME: Bytes = Bytes::from_static(b"jobs");

@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::Replica;
+use atoll_api::{
+    Command, DeliveryId, JoinOp, LeaseOp, NewMessage, Op, Retention, StreamOp, StreamOptions,
+    Worker,
+};
 use atoll_base::codec::Writer;
 use atoll_base::{LeaseId, Rng, Term};
-use atoll_state_machine::{
-    Command, DeliveryId, Effect, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Retention,
-    StreamEffect, StreamOp, StreamOptions, Worker,
-};
+use atoll_state_machine::{Effect, MachineLimits, StreamEffect};
 use bytes::Bytes;
 
 const DIGEST: u64 = 1_286_745_774_817_494_444;

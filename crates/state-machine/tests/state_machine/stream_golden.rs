@@ -6,13 +6,13 @@ use std::fmt::Write;
 use std::ops::Bound;
 
 use crate::support::Replica;
+use atoll_api::{
+    Appended, Command, DeliveryId, JoinOp, LeaseOp, NewMessage, Op, Reply, Retention, StreamOp,
+    StreamOptions, StreamReply, StreamUpdate, Token, Worker, WorkerReport, WorkerState,
+};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{KeyspaceId, LeaseId, Rng, Term};
-use atoll_state_machine::{
-    Appended, Command, DeliveryId, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
-    Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Token, Worker, WorkerReport,
-    WorkerState,
-};
+use atoll_state_machine::MachineLimits;
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
 

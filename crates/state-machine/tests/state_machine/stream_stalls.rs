@@ -5,12 +5,13 @@ mod controls;
 mod deferred;
 
 use crate::support::Replica;
-use atoll_base::{Code, Entry, EntryKind, LeaseId, Term, Timestamp};
-use atoll_state_machine::stream::OPEN_MAX;
-use atoll_state_machine::{
-    Command, DeliveryId, HistoryOp, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
-    Retention, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamUpdate, Token, Worker,
+use atoll_api::{
+    Command, DeliveryId, HistoryOp, JoinOp, LeaseOp, NewMessage, Op, Reply, Retention, StreamOp,
+    StreamOptions, StreamReply, StreamStatus, StreamUpdate, Token, Worker,
 };
+use atoll_base::{Code, Entry, EntryKind, LeaseId, Term, Timestamp};
+use atoll_state_machine::MachineLimits;
+use atoll_state_machine::stream::OPEN_MAX;
 use bytes::Bytes;
 
 const JOBS: Bytes = Bytes::from_static(b"jobs");

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::{Replica, SHARD};
-use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term, Timestamp};
-use atoll_state_machine::{
-    Appended, Command, Delivery, DeliveryId, Effect, JoinOp, KeyRange, LeaseOp, MachineLimits,
-    Message, NewMessage, Op, PutOp, Reply, Retention, SnapshotWriter, StreamEffect, StreamOp,
-    StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnResult, TxnStep, Worker,
-    dead_letters_of,
+use atoll_api::{
+    Appended, Command, Delivery, DeliveryId, JoinOp, KeyRange, LeaseOp, Message, NewMessage, Op,
+    PutOp, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp,
+    TxnResult, TxnStep, Worker, dead_letters_of,
 };
+use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term, Timestamp};
+use atoll_state_machine::{Effect, MachineLimits, SnapshotWriter, StreamEffect};
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
 
@@ -336,7 +336,7 @@ impl World {
             0..=4 => self.publish(),
             20 if self.is_upgraded() && self.rng.chance(1, 3) => {
                 self.run(Op::UseFormat4Rules);
-                self.run(Op::History(atoll_state_machine::HistoryOp::UseFormat5Rules));
+                self.run(Op::History(atoll_api::HistoryOp::UseFormat5Rules));
             }
             20 if self.is_upgraded() => self.redrive(),
             20 if self.rng.chance(1, 4) => drop(self.run(Op::UpgradeRules)),

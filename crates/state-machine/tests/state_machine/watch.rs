@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use crate::support::model::Model;
 use crate::support::{Replica, SHARD, random};
+use atoll_api::{Command, Event, EventKind, KeyEnd, KeyRange, Op, PutOp, TxnOp, TxnStep};
 use atoll_base::{Code, KeyspaceId, Revision, Rng};
 use atoll_state_machine::{
-    Command, Event, EventKind, KeyEnd, KeyRange, MachineLimits, Op, Poll, PollLimits, PutOp,
-    StateMachine, TxnOp, TxnStep, WatchBatch, WatchEnd, WatchHub, WatchId, WatchLimits,
-    WatchRequest,
+    MachineLimits, Poll, PollLimits, StateMachine, WatchBatch, WatchEnd, WatchHub, WatchId,
+    WatchLimits, WatchRequest,
 };
 use atoll_storage::MemEngine;
 use bytes::Bytes;

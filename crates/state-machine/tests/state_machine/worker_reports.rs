@@ -1,10 +1,11 @@
 //! Workers that report which messages their programs have received (STREAM-13).
 
-use atoll_base::{Code, LeaseId, Term};
-use atoll_state_machine::{
-    Command, DeliveryId, Effect, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
-    StreamEffect, StreamOp, StreamOptions, Token, Worker, WorkerReport, WorkerState,
+use atoll_api::{
+    Command, DeliveryId, JoinOp, LeaseOp, NewMessage, Op, Reply, StreamOp, StreamOptions, Token,
+    Worker, WorkerReport, WorkerState,
 };
+use atoll_base::{Code, LeaseId, Term};
+use atoll_state_machine::{Effect, MachineLimits, StreamEffect};
 use bytes::Bytes;
 
 use crate::support::Replica;

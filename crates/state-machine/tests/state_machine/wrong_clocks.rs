@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClientId, Code, EntryKind, KeyspaceId, LeaseId, Sequence, Term, Timestamp};
-use atoll_state_machine::control_op::ControlOp;
-use atoll_state_machine::{
-    Command, Decision, Expiry, HistoryLimits, HistoryOp, IntentOp, JoinOp, LeaseOp, MachineLimits,
-    NewMessage, Op, PartKey, PutOp, Reply, StreamOp, StreamOptions, StreamStep, TimeDispute, Token,
-    TxnId, TxnOp, TxnStep, Worker,
+use atoll_api::control_op::ControlOp;
+use atoll_api::{
+    Command, Decision, Expiry, HistoryLimits, HistoryOp, IntentOp, JoinOp, LeaseOp, NewMessage, Op,
+    PartKey, PutOp, Reply, StreamOp, StreamOptions, StreamStep, TimeDispute, Token, TxnId, TxnOp,
+    TxnStep, Worker,
 };
+use atoll_base::{ClientId, Code, EntryKind, KeyspaceId, LeaseId, Sequence, Term, Timestamp};
+use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
 use crate::support::Replica;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::stream_home;
 use atoll_backup_files::blocks::{BlockWriter, SavedPair, failed};
 use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange};
@@ -13,7 +14,7 @@ use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
-use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
+use atoll_state_machine::{MachineError, StateMachine, VersionStore};
 use atoll_storage::ReadView;
 use atoll_storage::engine::{Gap, Gaps};
 

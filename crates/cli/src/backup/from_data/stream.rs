@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use atoll_api::Message;
 use atoll_backup_files::blocks::BlockWriter;
 use atoll_base::Timestamp;
 use atoll_client::backup::offline::SavedStream;
 use atoll_client::{Bytes, LoadData};
 use atoll_node::offline::Stored;
-use atoll_state_machine::{Message, StateMachine};
+use atoll_state_machine::StateMachine;
 use atoll_storage::engine::{Gap, Gaps};
 
 use crate::exit::Problem;

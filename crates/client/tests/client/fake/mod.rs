@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use atoll_api::{BatchWriter, Command, Event, KeyEnd, KeyRange, LockReply, Op, Reply};
 use atoll_base::{
     Code, Entry, EntryKind, Failure, LeaseId, NodeId, Revision, ShardId, Term, Time, Timestamp,
 };
@@ -28,8 +29,8 @@ use atoll_cluster::{
     RequestBody, ResponseBody, ShardRequest, ShardResponse, WatchEvents, WatchSpec,
 };
 use atoll_state_machine::{
-    Applied, BatchWriter, Command, Event, KeyEnd, KeyRange, LockReply, MachineLimits, Op, Poll,
-    PollLimits, Reply, StateMachine, WatchEnd, WatchHub, WatchId, WatchLimits, WatchRequest,
+    Applied, MachineLimits, Poll, PollLimits, StateMachine, WatchEnd, WatchHub, WatchId,
+    WatchLimits, WatchRequest,
 };
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -210,7 +211,7 @@ impl Fake {
 
     /// Writes a key directly, without a client.
     pub fn put(&self, shard: u64, key: &str, value: &str) -> Revision {
-        let op = Op::Put(atoll_state_machine::PutOp {
+        let op = Op::Put(atoll_api::PutOp {
             key: Bytes::from(key.to_owned()),
             value: Bytes::from(value.to_owned()),
             ..Default::default()

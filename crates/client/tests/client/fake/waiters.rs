@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
+use atoll_api::{Command, LeaseOp, LockOp, LockReply, LockRequestId, LockRequestState, Op, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, ShardId, Term};
 use atoll_cluster::{CallerId, Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::{
-    Command, Effect, LeaseOp, LeaveReason, LockOp, LockReply, LockRequestId, LockRequestState, Op,
-    Reply,
-};
+use atoll_state_machine::{Effect, LeaveReason};
 use bytes::Bytes;
 
 use super::{Fake, State};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use atoll_api::TimeDispute;
 use atoll_base::{Code, Failure, NodeId, Time, Timestamp, injected_bug};
-use atoll_state_machine::TimeDispute;
 
 /// Two clocks agree if they differ by at most this.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{BatchWriter, KeyRange};
 use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::Protocol;
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
-use atoll_state_machine::{BatchWriter, KeyRange, StateMachine, VersionStore};
+use atoll_state_machine::{StateMachine, VersionStore};
 use atoll_storage::engine::Verified;
 
 use crate::error_text::text_of;

@@ -13,10 +13,11 @@
 //! * **CATCH-UP-4** A replica deletes its old state before it has all chunks only if the shard has
 //!   another copy besides the leader's. If the only one were lost, a rescue would need the old state.
 
+use atoll_api::KeyRange;
 use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
 use atoll_raft::{Membership, Role};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
-use atoll_state_machine::{Chunk, KeyRange, SnapshotWriter, StateMachine};
+use atoll_state_machine::{Chunk, SnapshotWriter, StateMachine};
 use atoll_storage::WriteBatch;
 
 use super::sender::ANNOUNCE_AGAIN;

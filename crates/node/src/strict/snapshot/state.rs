@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use atoll_api::KeyRange;
 use atoll_base::{LogIndex, NodeId, Term, Time};
 use atoll_replica::{ChunkEnd, PeerMessage};
-use atoll_state_machine::{KeyRange, SnapshotReader, SnapshotWriter};
+use atoll_state_machine::{SnapshotReader, SnapshotWriter};
 use bytes::Bytes;
 
 use super::staged::StagedSnapshot;

@@ -1,11 +1,11 @@
 //! An only copy goes on serving while its own work needs a damaged table.
 
+use atoll_api::control_op::ControlOp;
+use atoll_api::pull_op::PullOp;
+use atoll_api::schedule::Schedule;
+use atoll_api::{JoinOp, LeaseOp, NewMessage, StreamOp, StreamOptions, Worker};
 use atoll_base::LeaseId;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
-use atoll_state_machine::control_op::ControlOp;
-use atoll_state_machine::pull_op::PullOp;
-use atoll_state_machine::schedule::Schedule;
-use atoll_state_machine::{JoinOp, LeaseOp, NewMessage, StreamOp, StreamOptions, Worker};
 
 use super::*;
 

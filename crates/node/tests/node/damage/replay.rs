@@ -1,7 +1,7 @@
 //! After a crash, the writes of an only copy have the effect that their clients were told.
 
+use atoll_api::{Compare, CompareTarget, Relation};
 use atoll_base::Happened;
-use atoll_state_machine::{Compare, CompareTarget, Relation};
 
 use super::*;
 

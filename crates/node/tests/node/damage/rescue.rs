@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use atoll_api::KeyEnd;
 use atoll_node::offline::{OfflineCluster, Stored};
-use atoll_state_machine::KeyEnd;
 use atoll_state_machine::versions::ListQuery;
 use atoll_storage::{LogOptions, LogWriter, Recovered, WriteBatch};
 

@@ -1,8 +1,8 @@
 //! An only copy that can't go on says so at once.
 
+use atoll_api::LeaseOp;
 use atoll_base::{LeaseId, Retry};
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
-use atoll_state_machine::LeaseOp;
 
 use super::replay::{conditional_put, without_persists};
 use super::transactions::{prepare, resolve};

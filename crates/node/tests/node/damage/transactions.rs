@@ -1,7 +1,7 @@
 //! A transaction over several shards stays atomic when an only copy is damaged.
 
+use atoll_api::{Decision, IntentOp, PartKey, TxnId};
 use atoll_base::{Happened, KeyspaceId};
-use atoll_state_machine::{Decision, IntentOp, PartKey, TxnId};
 
 use super::replay::{returning_put, without_persists};
 use super::*;

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, Op, PutOp, Reply, TimeDispute, TxnOp};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, LaneId, NodeId, Revision, ShardId, Time, Timestamp,
 };
@@ -25,7 +26,6 @@ use atoll_node::{
     RaftSettings, Task,
 };
 use atoll_raft::Role;
-use atoll_state_machine::{Command, Op, PutOp, Reply, TimeDispute, TxnOp};
 use atoll_storage::log::{LogOptions, LogWriter};
 use atoll_storage::{Disk, Engine, MemDisk, MemEngine};
 use bytes::Bytes;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use atoll_api::Op;
 use atoll_base::{Code, Feature};
 use atoll_client::{Balancer, Client};
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::balance::update_node;
 use atoll_cluster::plan::region::set_region;
 use atoll_node::Input;
-use atoll_state_machine::Op;
 
 use crate::backoff;
 use crate::config::NodeConfig;

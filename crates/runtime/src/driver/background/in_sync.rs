@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use atoll_api::Op;
 use atoll_base::{Code, Retry, ShardId};
 use atoll_client::{Client, InSyncRecord};
 use atoll_cluster::plan::in_sync;
-use atoll_state_machine::Op;
 use tokio::sync::Notify;
 
 use crate::config::NodeConfig;

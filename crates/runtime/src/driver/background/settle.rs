@@ -89,8 +89,8 @@ mod tests {
     use std::cell::RefCell;
     use std::time::Duration;
 
+    use atoll_api::{PartKey, TxnId};
     use atoll_base::{ClientId, KeyspaceId, Sequence};
-    use atoll_state_machine::{PartKey, TxnId};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, Op};
 use atoll_base::ShardId;
 use atoll_cluster::RequestBody;
 use atoll_cluster::plan::{BootstrapNode, bootstrap_with_founding};
-use atoll_state_machine::{Command, Op};
 
 use crate::backoff;
 use crate::driver::node_context::{LocalCaller, NodeContext};

@@ -12,12 +12,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, Op};
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_client::link::{Credentials, RemoteLinks};
 use atoll_client::{Client, ClientBuilder, Options};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::{RequestBody, plan};
-use atoll_state_machine::{Command, Op};
 use atoll_transport::link::MEMBER_METADATA;
 use axum::http::HeaderMap;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use atoll_api::{Command, KeyRange, Op};
 use atoll_base::{Code, Failure, NodeId, Revision, Rng, ShardId};
 use atoll_client::Client;
 use atoll_cluster::quota::{QuotaReport, QuotaRequest, QuotaResponse};
@@ -13,7 +14,6 @@ use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::ReplicaUsage;
 use atoll_cluster::{LaneAddress, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
-use atoll_state_machine::{Command, KeyRange, Op};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 

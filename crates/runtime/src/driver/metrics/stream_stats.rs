@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use atoll_api::ConsumerInfo;
 use atoll_base::{LaneId, Timestamp};
 use atoll_node::StreamReport;
-use atoll_state_machine::ConsumerInfo;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use atoll_api::message_ttl::is_ttl_header;
+use atoll_api::refusal::Refusal;
 use atoll_base::{ClusterFormat, Code, Failure, Feature, Happened, Retry};
 use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
 use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::quota::is_delete_marker;
 use atoll_cluster::subjects::{Headers, Message, Pattern};
-use atoll_state_machine::message_ttl::is_ttl_header;
-use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use bytes::Bytes;
 use serde_json::json;

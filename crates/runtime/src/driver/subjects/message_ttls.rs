@@ -1,10 +1,10 @@
 //! Checks the times to live of published messages against their stream's configuration.
 
+use atoll_api::Header;
+use atoll_api::message_ttl::{MessageTtl, is_ttl_header, raise_ttl};
 use atoll_base::Failure;
 use atoll_client::Stream;
 use atoll_client::pull::PullOp;
-use atoll_state_machine::Header;
-use atoll_state_machine::message_ttl::{MessageTtl, is_ttl_header, raise_ttl};
 
 use crate::jetstream_code::JsCode;
 

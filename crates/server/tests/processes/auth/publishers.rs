@@ -1,7 +1,7 @@
 //! A user who may only publish to a stream.
 
+use atoll_api::{Command, Op, StreamOp, StreamStep, TxnOp, TxnStep};
 use atoll_client::{Bytes, NewMessage};
-use atoll_state_machine::{Command, Op, StreamOp, StreamStep, TxnOp, TxnStep};
 use serde_json::json;
 
 use super::grpc::Caller;

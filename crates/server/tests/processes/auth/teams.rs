@@ -164,9 +164,9 @@ async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
     assert_denied(app.stream("x").delete().await);
     app.stream("app/x").create(StreamOptions::default()).await.unwrap();
     assert_denied(app.stream("app/x").set_subjects(&["a"]).await);
-    let record = atoll_state_machine::TxnStep::put("subjects/default/app/x", "");
-    let txn = atoll_state_machine::TxnOp { then: vec![record], ..Default::default() };
-    assert_denied(app.keyspace("system").apply(atoll_state_machine::Op::Txn(txn)).await);
+    let record = atoll_api::TxnStep::put("subjects/default/app/x", "");
+    let txn = atoll_api::TxnOp { then: vec![record], ..Default::default() };
+    assert_denied(app.keyspace("system").apply(atoll_api::Op::Txn(txn)).await);
     let log = cluster.node(1).said();
     for text in [
         "put auth/role/app (granted read on ['shared/', 'shared0') in keyspace etcd)",

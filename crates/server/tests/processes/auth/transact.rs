@@ -102,7 +102,7 @@ async fn transaction_over_keyspaces_applies_once_within_the_users_rights() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
-    use atoll_state_machine::{Command, CommandId, Op, PutOp};
+    use atoll_api::{Command, CommandId, Op, PutOp};
     use futures_util::{StreamExt, stream};
 
     let cluster = Cluster::start(2, &[]).await;
@@ -191,8 +191,8 @@ async fn highest_sequence_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_leaves_the_transactions_of_other_users_alone() {
+    use atoll_api::{Command, CommandId, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
     use atoll_base::{ClientId, KeyspaceId, Sequence};
-    use atoll_state_machine::{Command, CommandId, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
 
     let cluster = Cluster::start(1, &[]).await;
     let root = enable_two_users(&cluster).await;
@@ -225,7 +225,7 @@ async fn recovery_leaves_the_transactions_of_other_users_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_name_their_users_share_no_client_id() {
-    use atoll_state_machine::{Command, Op, PutOp};
+    use atoll_api::{Command, Op, PutOp};
 
     let cluster = Cluster::start(1, &[]).await;
     let root = enable_two_users(&cluster).await;

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{Op, StreamOp};
 use atoll_client::{
     Action, AuthChange, Client, Code, Failure, Happened, KeyEnd, Keys, KeyspaceSpec, LeaseId,
     NewMessage, Permission, Previous, Schedule, Secret, StreamOptions, password,
 };
-use atoll_state_machine::{Op, StreamOp};
 use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
 use atoll_wire::etcd::etcdserverpb as etcd;
 use etcd::request_op::Request;

@@ -1,8 +1,8 @@
 //! Events and deliveries count before they are encoded, pause beyond a share, and continue.
 
+use atoll_api::KeyEnd;
 use atoll_client::{Client, Keys, NewMessage, Revision, StreamOptions, Watch};
 use atoll_cluster::auth::{Action, Permission};
-use atoll_state_machine::KeyEnd;
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_transport::stub::v1::streams_client::StreamsClient;
 use futures_util::{FutureExt as _, StreamExt as _, stream};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use atoll_api::Op;
 use atoll_client::{Client, Code, Keys, NodeId, Role, ShardId};
 use atoll_cluster::plan::members;
-use atoll_state_machine::Op;
 use serde_json::json;
 use tokio::net::TcpStream;
 

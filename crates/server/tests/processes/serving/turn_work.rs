@@ -2,13 +2,13 @@
 //!
 //! Which requests share a turn depends on timing, so each case is costly with one request.
 
-use atoll_base::{KeyspaceId, LeaseId, VersionVector};
-use atoll_client::{Code, Keys, Keyspace, Previous};
-use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
-use atoll_state_machine::{
+use atoll_api::{
     Compare, CompareTarget, Guard, GuardedOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Replaces,
     Token, TxnOp, TxnStep, Write,
 };
+use atoll_base::{KeyspaceId, LeaseId, VersionVector};
+use atoll_client::{Code, Keys, Keyspace, Previous};
+use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
 
 use super::LONG;
 use crate::harness::{Cluster, done};

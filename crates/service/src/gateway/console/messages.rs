@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::stream_home;
 use atoll_client::pull::Select;
 use atoll_client::{Action, Code, Message, Stream, rfc3339};
-use atoll_state_machine::stream_home;
 use axum::extract::State;
 use axum::response::Json;
 use serde::Deserialize;

@@ -1,13 +1,13 @@
 //! Logins, and the handles that a handler gets once its permissions are checked. A handle does not
 //! check the action again, and a [`Stream`] still has the rights of a node.
 
+use atoll_api::stream_home;
 use atoll_client::{
     Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, KeyspaceUsage, Prefixes, Secret, Stream,
     diagnostics,
 };
 use atoll_cluster::quota::Readable;
 use atoll_gateway::access::Login;
-use atoll_state_machine::stream_home;
 use atoll_wire::v1 as pb;
 use axum::response::Json;
 use bytes::Bytes;

@@ -13,13 +13,11 @@ mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{Command, CommandId, IntentOp, IntentReply, KeyRange, Op, Reply, TxnOp, TxnResult};
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Rng, Sequence, ShardId};
 use atoll_cluster::txn::{Branch, Coordinator, Division, Outcome, Plan, RangeRead, Request, Step};
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
-use atoll_state_machine::{
-    Command, CommandId, IntentOp, IntentReply, KeyRange, Op, Reply, TxnOp, TxnResult,
-};
 use bytes::Bytes;
 
 use self::shard::clear_revisions;

@@ -1,10 +1,10 @@
 //! The shards of this model, and their content without revisions for comparisons.
 
-use atoll_base::{Revision, ShardId, Timestamp};
-use atoll_state_machine::{
+use atoll_api::{
     Command, KeyRange, KeyValue, Message, Op, RangePage, RangeQuery, Reply, StreamOp,
     StreamOptions, TxnResult,
 };
+use atoll_base::{Revision, ShardId, Timestamp};
 use atoll_storage::{Engine, MemEngine};
 
 use super::workload::{KEYS, KEYS_PER_SHARD, key};

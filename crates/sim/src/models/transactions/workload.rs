@@ -1,11 +1,11 @@
 //! Random transactions of every form. Their conditions do not depend on revisions, which differ
 //! between the shards and the reference.
 
-use atoll_base::Rng;
-use atoll_state_machine::{
+use atoll_api::{
     Compare, CompareTarget, DeleteOp, KeyEnd, NewMessage, PutOp, RangeQuery, Relation, StreamStep,
     TxnOp, TxnStep,
 };
+use atoll_base::Rng;
 use atoll_storage::Direction;
 use bytes::Bytes;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{Op, PutOp};
 use atoll_base::{LogIndex, NodeId, ShardId};
 use atoll_cluster::Protocol;
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
@@ -10,7 +11,6 @@ use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
-use atoll_state_machine::{Op, PutOp};
 use bytes::Bytes;
 
 use super::returning_node::shrink_limits;

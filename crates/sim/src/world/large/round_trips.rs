@@ -7,6 +7,7 @@ mod caller;
 
 use std::time::Duration;
 
+use atoll_api::{AcquireOp, LeaseOp, LockOp, LockRequestId, Mode, Op, PutOp, TxnStep, Wait, Write};
 use atoll_base::{Code, LeaseId, NodeId, Role, VersionVector};
 use atoll_cluster::catalog::region::{Region, RegionPolicy};
 use atoll_cluster::plan::{self, KeyspaceSpec};
@@ -14,9 +15,6 @@ use atoll_cluster::txn::Plan;
 use atoll_cluster::{
     Consistency, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, LeaderlessResult, Protocol,
     RequestBody, ResponseBody,
-};
-use atoll_state_machine::{
-    AcquireOp, LeaseOp, LockOp, LockRequestId, Mode, Op, PutOp, TxnStep, Wait, Write,
 };
 
 use self::caller::Caller;

@@ -1,16 +1,16 @@
 //! The cases that the model leaves out: limits, expiry, and streams that also have workers.
 
-use atoll_base::{Code, LeaseId, Revision};
-use atoll_state_machine::pull_op::{
+use atoll_api::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Start,
     Verdict, matches,
 };
-use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::{
-    Command, Delivery, DeliveryId, Effect, JoinOp, LeaseOp, LoadData, LoadOp, Message, NewMessage,
-    Op, Reply, Retention, StreamEffect, StreamOp, StreamOptions, StreamStep, Token, TxnOp, TxnStep,
-    Worker,
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::{
+    Command, Delivery, DeliveryId, JoinOp, LeaseOp, LoadData, LoadOp, Message, NewMessage, Op,
+    Reply, Retention, StreamOp, StreamOptions, StreamStep, Token, TxnOp, TxnStep, Worker,
 };
+use atoll_base::{Code, LeaseId, Revision};
+use atoll_state_machine::{Effect, StreamEffect};
 use bytes::Bytes;
 
 use super::shard::{STREAM, Shard, message, offsets};

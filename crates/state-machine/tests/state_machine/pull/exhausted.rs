@@ -1,8 +1,8 @@
 //! Messages without deliveries left don't stop a work queue under the rules of format 4.
 
-use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, PullReply, Start};
+use atoll_api::pull_op::{Extras, Keep, PullOp, PullOptions, PullReply, Start};
+use atoll_api::{Op, Reply, StreamOp, StreamOptions, dead_letters_of};
 use atoll_state_machine::stream::PULL_OPEN_MAX;
-use atoll_state_machine::{Op, Reply, StreamOp, StreamOptions, dead_letters_of};
 
 use super::shard::{STREAM, Shard, message, offsets};
 

@@ -1,12 +1,12 @@
 //! What format 4 changes for pull consumers: expiry, overwritten messages, reports, and views.
 
-use atoll_state_machine::pull_op::{
+use atoll_api::pull_op::{
     Acks, Extras, Keep, PullOp, PullOptions, PullReply, REPORT_WAIT_MS, REPORTED_MAX, Sent, Start,
     Verdict,
 };
-use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
-use atoll_state_machine::{KeyRange, Op, StreamOp, StreamOptions};
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::stream_view::{ViewQuery, ViewResponse};
+use atoll_api::{KeyRange, Op, StreamOp, StreamOptions};
 
 use super::shard::{STREAM, Shard, message};
 

@@ -3,18 +3,18 @@
 use std::fmt::{Debug, Write};
 use std::ops::Bound;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{KeyspaceId, LogIndex, NodeId, Rng};
-use atoll_state_machine::pull_load::PullLoad;
-use atoll_state_machine::pull_op::{
+use atoll_api::pull_load::PullLoad;
+use atoll_api::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
     Verdict,
 };
-use atoll_state_machine::pull_query::{PullQuery, PullResponse, Select};
-use atoll_state_machine::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
-use atoll_state_machine::{
+use atoll_api::pull_query::{PullQuery, PullResponse, Select};
+use atoll_api::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
+use atoll_api::{
     Appended, Command, ConsumerInfo, KeyRange, LoadData, Op, Reply, StreamOp, StreamOptions,
 };
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{KeyspaceId, LogIndex, NodeId, Rng};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 

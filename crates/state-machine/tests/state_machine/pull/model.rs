@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Epoch, KeyspaceId, Rng, ShardId};
-use atoll_state_machine::pull_op::{
+use atoll_api::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
     Verdict, matches,
 };
-use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::{
-    AbsorbOp, Command, KeyRange, MachineLimits, MergeOp, Message, Op, Reply, SnapshotWriter,
-    SplitOp, StateMachine, StreamOp, StreamOptions,
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::{
+    AbsorbOp, Command, KeyRange, MergeOp, Message, Op, Reply, SplitOp, StreamOp, StreamOptions,
 };
+use atoll_base::{Code, Epoch, KeyspaceId, Rng, ShardId};
+use atoll_state_machine::{MachineLimits, SnapshotWriter, StateMachine};
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
 

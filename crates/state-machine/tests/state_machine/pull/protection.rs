@@ -1,8 +1,8 @@
 //! The shard itself keeps the rules that protect a stream's messages.
 
+use atoll_api::pull_op::{Extras, Keep, PullOp, PullOptions, Start, Verdict};
+use atoll_api::{HistoryOp, Op, Reply, StreamOp, StreamOptions, StreamUpdate};
 use atoll_base::Code;
-use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start, Verdict};
-use atoll_state_machine::{HistoryOp, Op, Reply, StreamOp, StreamOptions, StreamUpdate};
 
 use super::shard::{STREAM, Shard, message};
 

@@ -1,16 +1,16 @@
 //! A replica with one stream, driven by the commands and queries behind JetStream's API.
 
-use atoll_base::{Code, Revision, Timestamp};
-use atoll_state_machine::pull_load::PullLoad;
-use atoll_state_machine::pull_op::{
+use atoll_api::pull_load::PullLoad;
+use atoll_api::pull_op::{
     Conditional, Extras, PullOp, PullOptions, PullReply, Rejected, Sent, Start, Verdict,
 };
-use atoll_state_machine::pull_query::{Described, PullQuery, PullResponse, Scanned, Select};
-use atoll_state_machine::stream::Now;
-use atoll_state_machine::{
-    Command, LoadData, LoadOp, MachineLimits, Message, NewMessage, Op, Reply, StreamOp,
-    StreamOptions, TimeDispute,
+use atoll_api::pull_query::{Described, PullQuery, PullResponse, Scanned, Select};
+use atoll_api::{
+    Command, LoadData, LoadOp, Message, NewMessage, Op, Reply, StreamOp, StreamOptions, TimeDispute,
 };
+use atoll_base::{Code, Revision, Timestamp};
+use atoll_state_machine::MachineLimits;
+use atoll_state_machine::stream::Now;
 use bytes::Bytes;
 
 use crate::support::Replica;

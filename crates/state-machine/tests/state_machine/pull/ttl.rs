@@ -1,9 +1,9 @@
 //! A time to live per message, markers, and sealed streams.
 
+use atoll_api::pull_op::{Conditional, Extras, PullOp, Rejected};
+use atoll_api::{HistoryOp, NewMessage, Op, Reply, StreamOp, StreamOptions};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{ClusterFormat, Code};
-use atoll_state_machine::pull_op::{Conditional, Extras, PullOp, Rejected};
-use atoll_state_machine::{HistoryOp, NewMessage, Op, Reply, StreamOp, StreamOptions};
 
 use super::shard::{STREAM, Shard, message, offsets};
 

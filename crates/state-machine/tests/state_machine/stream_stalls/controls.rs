@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use atoll_api::consumer_control::{ConsumerLimits, WaitReason};
+use atoll_api::control_op::{Advance, ControlId, ControlKind, ControlOp};
+use atoll_api::schedule::{Missed, Occurrence, Overlap, Schedule};
+use atoll_api::{Expiry, WorkerReport, WorkerState};
 use atoll_base::codec::Writer;
-use atoll_state_machine::consumer_control::{ConsumerLimits, WaitReason};
-use atoll_state_machine::control_op::{Advance, ControlId, ControlKind, ControlOp};
-use atoll_state_machine::schedule::{Missed, Occurrence, Overlap, Schedule};
-use atoll_state_machine::{Expiry, WorkerReport, WorkerState};
 
 use super::*;
 

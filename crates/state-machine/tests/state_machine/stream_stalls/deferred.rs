@@ -1,10 +1,10 @@
 //! By the rules of format 5, messages that wait for their due time or their key are on disk.
 
+use atoll_api::pull_load::PullLoad;
+use atoll_api::stream_view::{ViewQuery, ViewResponse};
+use atoll_api::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
 use atoll_base::{Epoch, KeyspaceId, Revision};
-use atoll_state_machine::pull_load::PullLoad;
 use atoll_state_machine::stream::{DELAYED_MAX, UNACKNOWLEDGED_MAX};
-use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
-use atoll_state_machine::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
 use atoll_storage::{Engine, Tree};
 
 use super::*;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, LeaseId, Term};
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Busy, Leadership, LockHolder, LockOp, LockReply, LockRequestId, Mode, Token, Wait,
 };
+use atoll_base::{Code, LeaseId, Term};
 use bytes::Bytes;
 
 struct ModelClaim {

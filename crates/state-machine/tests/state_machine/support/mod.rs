@@ -6,13 +6,11 @@ pub(crate) mod model;
 pub(crate) mod random;
 mod shards;
 
+use atoll_api::{BatchWriter, Command, CommandId, Event, KeyRange, Op, Reply};
 use atoll_base::{
     ClientId, Entry, EntryKind, KeyspaceId, LogIndex, Sequence, ShardId, Term, Timestamp,
 };
-use atoll_state_machine::{
-    Applied, BatchWriter, Command, CommandId, Effect, Event, KeyRange, MachineLimits, Op, Reply,
-    StateMachine,
-};
+use atoll_state_machine::{Applied, Effect, MachineLimits, StateMachine};
 use atoll_storage::{Engine, MemEngine};
 
 pub(crate) const SHARD: ShardId = ShardId(7);

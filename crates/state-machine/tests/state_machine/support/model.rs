@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Failure, Revision, Term};
-use atoll_state_machine::{
+use atoll_api::{
     Compare, CompareTarget, DeleteOp, Event, EventKind, Guard, KeyEnd, KeyValue, LeaseOp,
     LeaseReply, Op, PutOp, RangePage, RangeQuery, Record, Reply, TxnOp, TxnResult, TxnStep,
 };
+use atoll_base::{Code, Failure, Revision, Term};
 use atoll_storage::Direction;
 use bytes::Bytes;
 

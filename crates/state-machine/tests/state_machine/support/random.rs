@@ -1,11 +1,11 @@
 //! Random operations over few keys, so that they conflict.
 
-use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term};
-use atoll_state_machine::{
-    AcquireOp, Compare, CompareTarget, DeleteOp, Effect, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp,
-    LockRequestId, Mode, Op, PutOp, RangeQuery, Relation, StateMachine, Token, TxnOp, TxnStep,
-    Wait,
+use atoll_api::{
+    AcquireOp, Compare, CompareTarget, DeleteOp, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp,
+    LockRequestId, Mode, Op, PutOp, RangeQuery, Relation, Token, TxnOp, TxnStep, Wait,
 };
+use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term};
+use atoll_state_machine::{Effect, StateMachine};
 use atoll_storage::Direction;
 use bytes::Bytes;
 

@@ -2,11 +2,9 @@
 
 use std::ops::Bound;
 
+use atoll_api::{AbsorbOp, Command, KeyRange, MergeOp, Op, Reply, SplitOp};
 use atoll_base::{Epoch, KeyspaceId, ShardId};
-use atoll_state_machine::{
-    AbsorbOp, Chunk, Command, KeyRange, MachineLimits, MergeOp, Op, Reply, SnapshotWriter, SplitOp,
-    StateMachine,
-};
+use atoll_state_machine::{Chunk, MachineLimits, SnapshotWriter, StateMachine};
 use atoll_storage::{Direction, Engine, MemEngine, Tree};
 use bytes::Bytes;
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_api::{CommandId, PartKey};
 use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId, Time};
 use atoll_cluster::call::{Call, CommandIds, IdPool, Retries};
 use atoll_cluster::catalog::region::Region;
@@ -13,7 +14,6 @@ use atoll_cluster::retry::{RetryPolicy, Target};
 use atoll_cluster::routing::{self, Avoided, LeaderSearch, Location, Proximity};
 use atoll_cluster::txn::{Coordinator, Division, Outcome, Plan, Step};
 use atoll_cluster::{CallerId, Descriptor, RequestBody, ResponseBody, ShardRequest, ShardResponse};
-use atoll_state_machine::{CommandId, PartKey};
 
 use super::super::LargeCluster;
 use super::{ROUND_TRIP, nodes, region, region_of};
