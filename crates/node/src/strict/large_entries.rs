@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Entry, ShardId, Time};
+use atoll_base::{Entry, ShardId};
 use atoll_state_machine::{MachineError, StateMachine};
 
 use super::damage;
@@ -58,24 +58,27 @@ impl Replica {
         }
     }
 
+    /// Answers keepalives during a large entry, or else keeps their leases from expiring.
+    ///
     /// A keepalive need not wait for this leader's entries, since none of them is acknowledged yet. But
     /// it waits for a split or merge, after which another leader may run the timer of its lease.
-    fn may_answer_keepalives_early(&self) -> bool {
-        self.leads() && !self.has_inherited_entries() && !self.is_pending(self.reshaping.proposed)
-    }
-
-    pub(super) fn serve_keepalives_during_large_entry(&mut self, turn: &mut TurnContext) {
-        if let (Some(_), ReplicaState::Serving(state_machine)) = (&self.task, &self.condition)
-            && self.may_answer_keepalives_early()
-        {
-            self.reads.serve_keepalives(state_machine, &mut self.timers, turn);
-        }
-    }
-
-    /// No lease may end while its keepalive waits for a large entry.
-    pub(super) fn pause_timers_for_large_entry(&mut self, now: Time) {
-        if self.task.is_some() && !self.may_answer_keepalives_early() {
-            self.timers.paused_until = now.after(TIMER_GRACE);
+    pub(super) fn keep_leases_during_large_entry(&mut self, turn: &mut TurnContext) {
+        let has_timers = self.leads() && self.timers.term == self.led();
+        let (Some(_), ReplicaState::Serving(state_machine), true) =
+            (&self.task, &self.condition, has_timers)
+        else {
+            return;
+        };
+        let may_wait = self.has_inherited_entries()
+            || self.is_pending(self.reshaping.proposed)
+            || self.reads.serve_keepalives(
+                &self.writes.revoking(),
+                state_machine,
+                &mut self.timers,
+                turn,
+            );
+        if may_wait {
+            self.timers.paused_until = turn.now.after(TIMER_GRACE);
             self.paused_through = self.group.core().commit();
         }
     }

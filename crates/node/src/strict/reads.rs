@@ -9,7 +9,7 @@
 //! may be deposed, and the commit index that it sends is capped at the follower's log. So a stale
 //! read refreshes an old confirmation, and waits for the new one only if its bound requires that.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, TxnId, TxnOp};
@@ -344,22 +344,25 @@ impl Reads {
         has_more
     }
 
-    /// Serves the confirmed keepalives, whether or not their index is applied.
+    /// Serves the confirmed keepalives, whether or not their index is applied. Those of `revoking` wait,
+    /// since a follower may show their end already. Returns whether any do.
     pub(crate) fn serve_keepalives(
         &mut self,
+        revoking: &BTreeSet<LeaseId>,
         state_machine: &StateMachine,
         timers: &mut Timers,
         turn: &mut TurnContext,
-    ) {
-        // A follower may show the result of a revoke already.
-        let are_safe = |ids: &[LeaseId]| ids.iter().all(|id| !timers.revoking.contains(id));
-        let groups = self.confirmed.iter_mut().map(|(_, group)| &mut group.reads);
-        let found = groups.flat_map(|reads| {
-            reads.extract_if(.., |(_, what)| what.kept_leases().is_some_and(are_safe))
-        });
-        for (caller, what) in found.collect::<Vec<_>>() {
+    ) -> bool {
+        let are_safe = |ids: &[LeaseId]| ids.iter().all(|id| !revoking.contains(id));
+        let (mut safe, mut has_waiting) = (Vec::new(), false);
+        for (_, Group { reads, .. }) in &mut self.confirmed {
+            safe.extend(reads.extract_if(.., |(_, what)| what.kept_leases().is_some_and(are_safe)));
+            has_waiting |= reads.iter().any(|(_, what)| what.kept_leases().is_some());
+        }
+        for (caller, what) in safe {
             self.serve_one(caller, what, state_machine, timers, turn);
         }
+        has_waiting
     }
 
     /// Whether `part` must yield to reads that have waited too long for intents.

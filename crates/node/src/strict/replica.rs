@@ -318,7 +318,7 @@ impl Replica {
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.await_commits(turn);
-        self.pause_timers_for_large_entry(turn.now);
+        self.keep_leases_during_large_entry(turn);
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
         self.writes.delay.end_old(turn.now);
@@ -624,7 +624,7 @@ impl Replica {
     pub(crate) fn serve(&mut self, turn: &mut TurnContext) -> bool {
         self.serve_outgoing(turn);
         self.follow_leases(turn);
-        self.serve_keepalives_during_large_entry(turn);
+        self.keep_leases_during_large_entry(turn);
         self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
         let has_more = self.serve_state(turn);

@@ -241,11 +241,6 @@ impl Replica {
             // Older replicas could not read them. A reused id then gets its first reply.
             command.remove_checksums();
         }
-        if let Op::Lease(LeaseOp::Revoke { id }) = command.op
-            && self.state_machine().is_some_and(|it| it.lease(id).is_some())
-        {
-            self.timers.revoking.insert(id);
-        }
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {

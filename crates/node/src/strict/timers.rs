@@ -126,8 +126,6 @@ pub(crate) struct Timers {
     order: BTreeSet<(Time, Due)>,
     /// Proposed expiries, by log index.
     proposed: BTreeMap<LogIndex, Vec<Due>>,
-    /// The leases whose revoke may be in the log.
-    pub(super) revoking: BTreeSet<LeaseId>,
     /// Applied, but not yet in the engine.
     held: Vec<Effect>,
     /// The time of the log's clock for which [`Due::Clean`] is set.
@@ -283,7 +281,6 @@ impl Timers {
         if self.term.take().is_some() {
             self.timers.clear();
             self.order.clear();
-            self.revoking.clear();
             self.proposed.clear();
             self.waiting_schedules = WaitingSchedules::default();
         }
@@ -295,7 +292,6 @@ impl Timers {
                 self.set(Due::Lease { id: *id, birth: *birth }, *ttl_ms, now);
             }
             Effect::LeaseEnded { id } => {
-                self.revoking.remove(id);
                 let due = |birth| Due::Lease { id: *id, birth };
                 self.unset_all(due(0)..=due(u64::MAX));
             }

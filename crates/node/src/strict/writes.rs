@@ -13,14 +13,15 @@
 //! proposed first once the intent is resolved. If the intent was still unapplied in the log, the
 //! command is rejected at apply time and its caller retries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use atoll_api::access::count_ranges;
 use atoll_api::{
-    BatchWriter, Command, IntentOp, KeyEnd, LockReply, Op, Reply, Target, TxnOp, TxnResult, Waits,
+    BatchWriter, Command, IntentOp, KeyEnd, LeaseOp, LockReply, Op, Reply, Target, TxnOp,
+    TxnResult, Waits,
 };
-use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
+use atoll_base::{Code, Failure, Happened, LeaseId, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::{CallerId, ResponseBody};
 use atoll_state_machine::StateMachine;
 use bytes::Bytes;
@@ -46,6 +47,8 @@ struct Pending {
     index: LogIndex,
     proposed_at: Time,
     callers: Vec<PendingRequest>,
+    /// In the last entry of a proposal: the leases that the proposal revokes.
+    revoked: Vec<LeaseId>,
 }
 
 /// A shard's pending commands.
@@ -69,6 +72,8 @@ pub(crate) struct Writes {
     /// See `Activity::on_proposal`.
     pub(crate) counted_in: Option<u64>,
     pending: VecDeque<Pending>,
+    /// The leases that the last `take_queued` revokes.
+    revoked: Vec<LeaseId>,
     count: usize,
 }
 
@@ -251,7 +256,11 @@ impl Writes {
         let (mut payloads, mut entry_callers) = (Vec::new(), Vec::new());
         let mut batch = BatchWriter::new(turn.wall);
         let mut callers = Vec::with_capacity(self.queued.len());
+        self.revoked.clear();
         for (caller, command) in self.queued.drain(..) {
+            if let Op::Lease(LeaseOp::Revoke { id }) = command.op.without_user() {
+                self.revoked.push(*id);
+            }
             batch.push(&command);
             callers.push(caller);
             if batch.len() >= limit {
@@ -277,8 +286,22 @@ impl Writes {
     ) {
         for (offset, callers) in proposal.into_iter().enumerate() {
             let index = first.plus(offset as u64);
-            self.pending.push_back(Pending { term, index, proposed_at, callers });
+            self.pending.push_back(Pending {
+                term,
+                index,
+                proposed_at,
+                callers,
+                revoked: Vec::new(),
+            });
         }
+        if let Some(last) = self.pending.back_mut() {
+            last.revoked.append(&mut self.revoked);
+        }
+    }
+
+    /// The leases whose revoke is proposed and not yet applied.
+    pub(crate) fn revoking(&self) -> BTreeSet<LeaseId> {
+        self.pending.iter().flat_map(|it| &it.revoked).copied().collect()
     }
 
     /// Fails the requests of a rejected proposal, which had no effect.
