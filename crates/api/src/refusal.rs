@@ -261,7 +261,10 @@ pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
 fn underlying(failure: &Failure) -> Option<Refusal<'_>> {
     let text = without_ticket(failure);
     let text = PROGRESS.iter().find_map(|it| fields(it, &[], text)).map_or(text, |all| all[0]);
-    match text.strip_prefix(DEADLINE_PASSED) {
+    // Texts with other codes may begin with a name.
+    let may_be_late =
+        matches!(failure.code, Code::Overloaded | Code::DeadlineExceeded | Code::Indeterminate);
+    match text.strip_prefix(DEADLINE_PASSED).filter(|_| may_be_late) {
         // Of the refusals with a cause, only those with this code are retried.
         Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1),
         None => Refusal::parse(failure.code, text),

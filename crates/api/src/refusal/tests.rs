@@ -327,3 +327,10 @@ fn refusal_of_an_older_leader_gets_the_only_place_that_fits() {
     let guards = [(b"a".to_vec(), 1), (b"a".to_vec(), 2)];
     assert_eq!(place_by_text(&lost, &guards, &txn), Some(Place::Guard(1)));
 }
+
+#[test]
+fn a_name_is_no_deadline() {
+    let name = "deadline passed after: stream x is full: 1 messages, limit 1";
+    let text = format!("{name}.dead is deleted with {name}");
+    assert_eq!(cause(&Failure::new(Code::InvalidArgument, text), None), None);
+}

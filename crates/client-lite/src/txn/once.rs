@@ -66,7 +66,10 @@ impl Keyspace {
         let failure = match self.inner().recorded(plan, (id, &anchor), deadline).await {
             Ok(Some(txn)) => return Ok(OnceResponse { txn, is_repeated: true }),
             Ok(None) if !is_refusal || failure.code == Code::AlreadyExists => aborted(),
-            Ok(None) => return Err(Refused(failure, place)),
+            Ok(None) => {
+                self.inner().check_guards(&plan.guards)?;
+                return Err(Refused(failure, place));
+            }
             // The anchor's keyspace is dropped or leaderless, and has no outcomes.
             Err(Failure { code: Code::NotFound | Code::Unsupported, .. }) if is_refusal => failure,
             // A client takes this code to mean that no attempt of this call had an effect.

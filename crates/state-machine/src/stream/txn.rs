@@ -110,9 +110,9 @@ fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>)
 }
 
 /// Returns which of the messages for one stream is refused. The stream's limits refuse them together.
-fn refused_message(messages: &[NewMessage], stop: &Stop) -> Option<usize> {
+fn refused_message(stream: &Bytes, messages: &[NewMessage], stop: &Stop) -> Option<usize> {
     let Stop::Refused(failure) = stop else { return None };
-    if messages.len() == 1 || failure.code == Code::NotFound {
+    if messages.len() == 1 || failure.code == Code::NotFound || atoll_api::is_dead_letters(stream) {
         return Some(0);
     }
     messages.iter().position(|message| {
@@ -150,7 +150,8 @@ impl StreamTable {
         }
         let mut offsets = BTreeMap::new();
         for (stream, (numbers, messages)) in published {
-            let note = |stop: &Stop| *at = refused_message(&messages, stop).map(|it| numbers[it]);
+            let note =
+                |stop: &Stop| *at = refused_message(stream, &messages, stop).map(|it| numbers[it]);
             let (appended, _) = self.prepare(stream, &messages, step).inspect_err(note)?;
             offsets.insert(stream.clone(), appended.into_iter());
         }

@@ -227,4 +227,7 @@ async fn guard_of_a_dropped_keyspace_is_named() {
     assert_eq!([&error["cause"], &error["step"]], ["lock_lost", "guards[0]"]);
     txn["id"] = json!({ "client": 77, "sequence": 1 });
     assert_eq!(refusal(&cluster, "kv/txn", &txn)["step"], "guards[0]");
+    let id = json!({ "client": 78, "sequence": 1 });
+    let transact = json!({ "id": id, "parts": [{ "guards": guards, "then": txn["then"] }] });
+    assert_eq!(refusal(&cluster, "kv/transact", &transact)["cause"], "lock_lost");
 }
