@@ -205,8 +205,8 @@ async fn recovery_leaves_the_transactions_of_other_users_alone() {
         checksum: None,
     };
     let run = async |user: &str, id: Option<CommandId>, op: IntentOp| {
-        let mut command = Command { id, op: Op::Intent(op) };
-        command.set_user(Some(user.into()));
+        let command = Command { id, op: Op::Intent(op) };
+        let keys = log_in(&cluster, user).await.keyspace("default");
         keys.carry_out(&at("app/k").key, command).await.unwrap();
     };
     // The first prepare has the id of the guest's decision, the second that of its next request.
@@ -221,20 +221,4 @@ async fn recovery_leaves_the_transactions_of_other_users_alone() {
         let read = async || keys.get("app/k").await.map_err(|it| it.message);
         assert!(eventually("the intent is resolved", LONG, read).await.is_none());
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_name_their_users_share_no_client_id() {
-    use atoll_api::{Command, Op, PutOp};
-
-    let cluster = Cluster::start(1, &[]).await;
-    let root = enable_two_users(&cluster).await;
-    let (keys, key) = (root.keyspace("default"), Bytes::from("app/k"));
-    let puts = (0..40).map(|user| {
-        let mut command =
-            Command::anonymous(Op::Put(PutOp { key: key.clone(), ..PutOp::default() }));
-        command.set_user(Some(format!("user-{user}").into()));
-        keys.carry_out(&key, command)
-    });
-    futures_util::future::try_join_all(puts).await.unwrap();
 }
