@@ -72,10 +72,14 @@ const SEARCH_BYTES: u64 = 256 << 10;
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
 impl ReadOp {
-    /// The leases, if it is a keepalive.
+    /// The leases, if it is a keepalive or the check of a user's rights that precedes one.
     fn kept_leases(&self) -> Option<&[LeaseId]> {
         let Self::Coordination(body) = self else { return None };
-        if let RequestBody::KeepAlive { leases } = &**body { Some(leases) } else { None }
+        match &**body {
+            RequestBody::KeepAlive { leases } => Some(leases),
+            RequestBody::LeaseOutside { id, .. } => Some(std::slice::from_ref(id)),
+            _ => None,
+        }
     }
 
     /// The shard may have been split or closed since the read was admitted.
@@ -307,9 +311,8 @@ impl Reads {
         // keepalive never waits, since its lease could expire meanwhile.
         let mut is_first = true;
         let mut may_read = |what: &ReadOp, turn: &TurnContext| {
-            let may = what.kept_leases().is_some()
-                || std::mem::take(&mut is_first)
-                || !turn.has_read_enough();
+            let is_keepalive = matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepAlive { .. }));
+            let may = is_keepalive || std::mem::take(&mut is_first) || !turn.has_read_enough();
             has_more |= !may;
             may
         };

@@ -78,6 +78,10 @@ fn only_a_lease_without_keepalives_expires() {
     }
     let (leader, _) = begin_delete(&mut cluster);
     for _ in 0..3 {
+        // With users, a gateway asks this first.
+        cluster
+            .ask(leader, DATA, RequestBody::LeaseOutside { id: kept, ranges: Vec::new() })
+            .unwrap();
         cluster.ask(leader, DATA, RequestBody::KeepAlive { leases: vec![kept] }).unwrap();
         cluster.run(SECOND);
     }
