@@ -23,6 +23,8 @@ pub enum Input {
     },
     /// Requests from one caller, in order.
     Requests(Vec<ShardRequest>),
+    /// A command that a byte quota refuses with this failure, unless it repeats one that was applied.
+    RefusedUnlessRepeated(Box<(ShardRequest, Failure)>),
     /// A caller disconnected. Its watches and long polls are dropped.
     CallerGone(CallerId),
     /// A log write is durable. Writes complete in order.

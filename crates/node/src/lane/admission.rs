@@ -1,7 +1,8 @@
 //! Passes a lane's requests through [`FlowControl`](crate::flow_control::FlowControl).
 
-use atoll_base::{Role, ShardId, injected_bug};
-use atoll_cluster::ShardRequest;
+use atoll_api::Reply;
+use atoll_base::{Failure, Role, ShardId, injected_bug};
+use atoll_cluster::{RequestBody, ResponseBody, ShardRequest};
 
 use crate::flow_control::ShardBacklog;
 use crate::lane::Lane;
@@ -45,6 +46,23 @@ impl Lane {
                 self.on_request(request);
             }
         }
+    }
+
+    pub(super) fn refuse_unless_repeated(&mut self, mut request: ShardRequest, refusal: Failure) {
+        let caller = PendingRequest::of(&request);
+        if self.leaderless.is_here(request.shard) {
+            return self.turn.refuse(caller, refusal);
+        }
+        let Some(leader) =
+            self.replicas.get(&request.shard).filter(|it| it.group.core().is_leader())
+        else {
+            // Only the leader has all replies, and this sends the caller there.
+            return self.on_request(request);
+        };
+        let user =
+            if let RequestBody::Command(it) = &mut request.body { it.op.take_user() } else { None };
+        let stored = leader.stored_response(&request.body, user.as_deref(), &refusal, &self.turn);
+        self.turn.answer(caller, ResponseBody::Command(stored.unwrap_or(Reply::Failed(refusal))));
     }
 
     /// `None` if writes to the shard need not wait, also because this replica would refuse them.

@@ -319,6 +319,7 @@ impl Lane {
         match input {
             Input::Peer { from, messages } => self.on_peer(from, messages),
             Input::Requests(requests) => self.on_requests(requests),
+            Input::RefusedUnlessRepeated(it) => self.refuse_unless_repeated(it.0, it.1),
             Input::CallerGone(origin) => {
                 for replica in self.replicas.values_mut() {
                     replica.watches.caller_gone(origin);

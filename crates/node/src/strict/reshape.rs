@@ -142,7 +142,8 @@ impl Replica {
             && core.term_at(self.applied.next()).is_some_and(|term| term < core.term())
     }
 
-    /// The cached response to a retried command whose keys a split has since divided.
+    /// The cached response to a retried command whose keys a split has since divided, or for which
+    /// there is no space now.
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
@@ -153,7 +154,8 @@ impl Replica {
         let RequestBody::Command(Command { id: Some(id), op }) = body else { return None };
         let has_many_keys = matches!(op, Op::Guarded(_))
             || matches!(op.describe().target, Target::Txn(_) | Target::Delete(_));
-        if refusal.code != Code::StaleEpoch || !has_many_keys {
+        let is_divided = refusal.code == Code::StaleEpoch && has_many_keys;
+        if !is_divided && refusal.code != Code::DiskFull {
             return None;
         }
         let stored =

@@ -45,27 +45,39 @@ impl NodeContext {
         }
         let mut limiter = lock(&self.quotas.limiter);
         let now = self.now();
-        requests.retain(|it| {
-            let Err(failure) = limiter.admit(it, now) else { return true };
-            match failure.code {
-                Code::DiskFull => self.metrics.byte_quota_refusals.inc(),
-                _ => self.metrics.rate_quota_refusals.inc(),
-            };
-            responses.push(ShardResponse {
-                origin: it.origin,
-                id: it.id,
-                body: Err(failure),
-                place: None,
-            });
-            false
-        });
+        let mut failures = Vec::new();
+        let is_refused =
+            |it: &mut ShardRequest| limiter.admit(it, now).map_err(|it| failures.push(it)).is_err();
+        let refused: Vec<_> = requests.extract_if(.., is_refused).collect();
         drop(limiter);
         self.lanes.submit(requests)?;
+        for (request, failure) in refused.into_iter().zip(failures) {
+            let ShardRequest { origin, id, .. } = request;
+            if let Err(failure) = self.refuse(request, failure) {
+                responses.push(ShardResponse { origin, id, body: Err(failure), place: None });
+            }
+        }
         self.origins
             .route(&mut responses, Vec::new())
             .into_iter()
             .for_each(|slow| self.detach(slow));
         Ok(())
+    }
+
+    /// Returns the failure to respond with, unless a lane responds. A caller does not retry at a byte
+    /// quota, so it must learn now if an earlier copy of its command was applied.
+    fn refuse(&self, request: ShardRequest, failure: Failure) -> Result<(), Failure> {
+        if failure.code != Code::DiskFull {
+            self.metrics.rate_quota_refusals.inc();
+            return Err(failure);
+        }
+        self.metrics.byte_quota_refusals.inc();
+        match request.body {
+            RequestBody::Command(Command { id: Some(_), .. }) => {
+                self.lanes.submit_refused(request, failure)
+            }
+            _ => Err(failure),
+        }
     }
 
     fn answer_quota_request(&self, request: &ShardRequest) -> QuotaResponse {

@@ -122,6 +122,17 @@ impl Lanes {
         Ok(())
     }
 
+    /// Enqueues an [`Input::RefusedUnlessRepeated`]. Fails as [`Self::submit`] does.
+    pub(crate) fn submit_refused(
+        &self,
+        request: ShardRequest,
+        failure: Failure,
+    ) -> Result<(), Failure> {
+        let lane = self.lane_of(request.shard);
+        let input = Input::RefusedUnlessRepeated(Box::new((request, failure)));
+        self.scheduler(lane).submit(input, 1, Urgency::Normal).map_err(|it| refusal(lane, it))
+    }
+
     /// Enqueues without a capacity check. The caller must bound these requests.
     pub(crate) fn submit_always(&self, requests: Vec<ShardRequest>) {
         for (lane, part) in self.split(requests, |r| r.shard) {

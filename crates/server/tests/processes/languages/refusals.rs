@@ -231,3 +231,20 @@ async fn guard_of_a_dropped_keyspace_is_named() {
     let transact = json!({ "id": id, "parts": [{ "guards": guards, "then": txn["then"] }] });
     assert_eq!(refusal(&cluster, "kv/transact", &transact)["cause"], "lock_lost");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeat_at_a_byte_quota_gets_its_first_response() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let mut add = json!({ "key": "n", "amount": 1, "id": { "client": 77, "sequence": 1 } });
+    let first = call(&cluster, "kv/increment", &add);
+    let keys = client.keyspace("default");
+    keys.put("large", vec![0; 1 << 20]).await.unwrap();
+    client.change_quota("default", |it| it.bytes = Some(1 << 20)).await.unwrap();
+    let is_full = async || keys.put("k", "v").await.err().ok_or("it is applied".to_owned());
+    eventually("the quota refuses a put", LONG, is_full).await;
+
+    assert_eq!(call(&cluster, "kv/increment", &add), first);
+    add["id"]["sequence"] = json!(2);
+    assert_eq!(refusal(&cluster, "kv/increment", &add)["cause"], "byte_quota");
+}
