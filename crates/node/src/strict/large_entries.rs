@@ -69,17 +69,16 @@ impl Replica {
         else {
             return;
         };
-        let may_wait = self.has_inherited_entries()
-            || self.is_pending(self.reshaping.proposed)
-            || self.reads.serve_keepalives(
+        if self.has_inherited_entries() || self.is_pending(self.reshaping.proposed) {
+            self.timers.paused_until = turn.now.after(TIMER_GRACE);
+            self.paused_through = self.group.core().commit();
+        } else {
+            self.reads.serve_keepalives(
                 &self.writes.revoking(),
                 state_machine,
                 &mut self.timers,
                 turn,
             );
-        if may_wait {
-            self.timers.paused_until = turn.now.after(TIMER_GRACE);
-            self.paused_through = self.group.core().commit();
         }
     }
 

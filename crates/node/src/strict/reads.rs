@@ -72,12 +72,12 @@ const SEARCH_BYTES: u64 = 256 << 10;
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
 impl ReadOp {
-    /// The leases, if it is a keepalive or the check of a user's rights that precedes one.
+    /// The leases, if it is a keepalive. The check of a user's rights that precedes one renews none.
     fn kept_leases(&self) -> Option<&[LeaseId]> {
         let Self::Coordination(body) = self else { return None };
         match &**body {
             RequestBody::KeepAlive { leases } => Some(leases),
-            RequestBody::LeaseOutside { id, .. } => Some(std::slice::from_ref(id)),
+            RequestBody::LeaseOutside { .. } => Some(&[]),
             _ => None,
         }
     }
@@ -348,24 +348,26 @@ impl Reads {
     }
 
     /// Serves the confirmed keepalives, whether or not their index is applied. Those of `revoking` wait,
-    /// since a follower may show their end already. Returns whether any do.
+    /// since a follower may show their end already. Their other leases stay alive meanwhile.
     pub(crate) fn serve_keepalives(
         &mut self,
         revoking: &BTreeSet<LeaseId>,
         state_machine: &StateMachine,
         timers: &mut Timers,
         turn: &mut TurnContext,
-    ) -> bool {
+    ) {
         let are_safe = |ids: &[LeaseId]| ids.iter().all(|id| !revoking.contains(id));
-        let (mut safe, mut has_waiting) = (Vec::new(), false);
+        let mut safe = Vec::new();
         for (_, Group { reads, .. }) in &mut self.confirmed {
             safe.extend(reads.extract_if(.., |(_, what)| what.kept_leases().is_some_and(are_safe)));
-            has_waiting |= reads.iter().any(|(_, what)| what.kept_leases().is_some());
+            if timers.next_deadline().is_some_and(|at| at <= turn.now) {
+                let waiting = reads.iter().filter_map(|(_, what)| what.kept_leases()).flatten();
+                waiting.for_each(|id| _ = timers.keep_alive(*id, state_machine, turn.now));
+            }
         }
         for (caller, what) in safe {
             self.serve_one(caller, what, state_machine, timers, turn);
         }
-        has_waiting
     }
 
     /// Whether `part` must yield to reads that have waited too long for intents.

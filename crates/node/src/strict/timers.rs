@@ -449,7 +449,7 @@ impl Timers {
     }
 
     /// Renews a lease for its TTL, unless it has ended or its expiry is proposed (TIMER-3).
-    fn keep_alive(
+    pub(super) fn keep_alive(
         &mut self,
         id: LeaseId,
         state_machine: &StateMachine,

@@ -187,12 +187,16 @@ fn keepalive_does_not_overtake_the_revoke_of_its_lease() {
     let (mut cluster, id) = (with_keys(), LeaseId(1));
     let grant = LeaseOp::Grant { id: Some(id), ttl_ms: 60_000, lock_delay_ms: 0 };
     cluster.ask_leader(DATA, &command(Op::Lease(grant))).unwrap();
+    let other = LeaseId(2);
+    let grant = LeaseOp::Grant { id: Some(other), ttl_ms: 2000, lock_delay_ms: 0 };
+    cluster.ask_leader(DATA, &command(Op::Lease(grant))).unwrap();
     let (leader, _) = begin_delete(&mut cluster);
     cluster.call(leader, DATA, command(Op::Lease(LeaseOp::Revoke { id })));
     cluster.run(SECOND);
-    let keepalive = cluster.call(leader, DATA, RequestBody::KeepAlive { leases: vec![id] });
+    let keepalive = cluster.call(leader, DATA, RequestBody::KeepAlive { leases: vec![id, other] });
     cluster.run(SECOND);
     cluster.holds_tasks.clear();
     let response = cluster.answer(keepalive).unwrap();
-    assert!(matches!(response, ResponseBody::KeptAlive(leases) if leases[0].ttl.is_none()));
+    let ResponseBody::KeptAlive(leases) = response else { panic!("{response:?}") };
+    assert_eq!([leases[0].ttl, leases[1].ttl], [None, Some(2 * SECOND)]);
 }
