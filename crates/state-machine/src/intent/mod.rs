@@ -164,6 +164,14 @@ impl ApplyBatch<'_> {
                 None => refuse(Code::InvalidArgument, "a transaction's commit needs a command id"),
             },
             IntentOp::Resolve { txn, decision, time, .. } => Ok(self.resolve(txn, decision, time)?),
+            // After a merge, a user's session may have the id of another user's decision.
+            IntentOp::Outcome { txn, .. }
+                if owner.is_some()
+                    && self.intents.decisions().contains_key(&txn)
+                    && !self.has_own_decision(txn) =>
+            {
+                refuse(Code::SessionExpired, "the transaction belongs to another user")
+            }
             IntentOp::Outcome { txn, .. } => match id.filter(|id| TxnId::from(*id) == txn) {
                 Some(id) => return Ok(self.recorded_reply(id)),
                 None => Ok(IntentReply::Outcome(self.outcome(txn))),
@@ -191,14 +199,15 @@ impl ApplyBatch<'_> {
         decision.is_some_and(|it| it.owner.is_none() || it.owner == self.kv.user)
     }
 
-    /// Whether a user with a share would remove the intent or the decision of another such user.
+    /// Whether a user with a share would remove the intent or the decision of anyone else. If it was
+    /// left without an owner before an upgrade, a node recovers it.
     fn ends_txn_of_other_user(&self, op: &IntentOp) -> bool {
         let owner = match op {
             IntentOp::Resolve { txn, .. } => self.intents.intents().get(txn).map(|it| &it.owner),
             IntentOp::Forget { txn, .. } => self.intents.decisions().get(txn).map(|it| &it.owner),
             _ => None,
         };
-        matches!((owner, &self.kv.user), (Some(Some(owner)), Some(user)) if owner != user)
+        matches!((owner, &self.kv.user), (Some(owner), user @ Some(_)) if owner != user)
     }
 
     /// Commits unless the request has a stored reply, and stores one with the decision (TXN-7).
