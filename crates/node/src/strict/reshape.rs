@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
+use atoll_api::{Command, HistoryOp, IntentOp, LockReply, MergeOp, Op, Reply, Target};
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
 use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
 use atoll_cluster::{RequestBody, StreamQuery};
@@ -158,8 +158,15 @@ impl Replica {
         if !is_divided && refusal.code != Code::DiskFull {
             return None;
         }
-        let stored =
-            self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user).transpose()?;
+        let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {
+            // That is no response: the caller would have to wait for its lock.
+            Ok(Some(Reply::Lock(LockReply::Queued { .. }))) => return None,
+            Ok(None) if !is_divided && (self.has_inherited_entries() || self.task.is_some()) => {
+                let text = "write refused for now: an earlier copy of it may be in the log";
+                return Some(Reply::Failed(Failure::new(Code::Overloaded, text)));
+            }
+            stored => stored.transpose()?,
+        };
         let unknown = |error| Reply::Failed(Failure::new(Code::Indeterminate, text_of(&error)));
         Some(stored.map_or_else(unknown, |reply| op.reply_to_retry(reply)))
     }

@@ -404,3 +404,18 @@ fn query_of_another_user_takes_no_session() {
         shard.check();
     }
 }
+
+#[test]
+fn user_resolves_no_intent_of_root() {
+    let mut shard = new();
+    let txn = put(1, 1, "n").id.unwrap().into();
+    let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() };
+    let (key, part) = ("a".into(), increment_in_txn("a"));
+    shard
+        .succeed(NOW, Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards: Vec::new() }));
+    let resolve =
+        IntentOp::Resolve { txn, key: "a".into(), decision: Decision::Commit, time: None };
+    let reply = shard.run(NOW, by("other", Command::anonymous(Op::Intent(resolve))));
+    assert_eq!(code(&reply), Some(Code::PermissionDenied));
+    assert!(shard.state_machine.has_intent(txn));
+}
