@@ -1,7 +1,7 @@
 //! Basic types that all other crates share.
 //!
 //! - [`id`], [`time`], [`rng`]: ids and counters, time, seeded random numbers.
-//! - [`codec`], [`ordkey`], [`checksum`]: binary encoding, order-preserving encoding, CRC32C.
+//! - [`mod@codec`], [`ordkey`], [`checksum`]: binary encoding, order-preserving encoding, CRC32C.
 //! - [`entry`]: the entry of every replicated log.
 //! - [`member`]: the members of a group and their roles.
 //! - [`failure`]: the error that clients see.
