@@ -1,8 +1,8 @@
 //! A request that awaits its response.
 
-use atoll_api::UserHash;
+use atoll_api::{CommandId, UserHash};
 use atoll_base::{Code, Epoch, Failure, NodeId, Time};
-use atoll_cluster::{CallerId, Descriptor, ResponseBody, ShardRequest, ShardResponse};
+use atoll_cluster::{CallerId, Descriptor, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 
 /// The response address, user and deadline of an admitted request.
 #[derive(Clone, Copy, Debug)]
@@ -10,6 +10,8 @@ pub(crate) struct PendingRequest {
     pub(crate) origin: CallerId,
     /// Known only for the read of a range.
     pub(crate) user: Option<UserHash>,
+    /// The [`hash_of`] its command id.
+    pub(crate) command: Option<u32>,
     pub(crate) id: u64,
     pub(crate) deadline: Time,
 }
@@ -19,6 +21,11 @@ impl PendingRequest {
         Self {
             origin: request.origin,
             user: request.body.reader(),
+            command: if let RequestBody::Command(it) = &request.body {
+                it.id.as_ref().map(hash_of)
+            } else {
+                None
+            },
             id: request.id,
             deadline: request.deadline,
         }
@@ -28,6 +35,12 @@ impl PendingRequest {
         let (body, place) = ResponseBody::split_place(body);
         ShardResponse { origin: self.origin, id: self.id, body, place }
     }
+}
+
+/// Stands for a command id in little space. A collision only makes a caller retry.
+pub(crate) fn hash_of(id: &CommandId) -> u32 {
+    let client = id.client.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    (client ^ id.sequence.0) as u32
 }
 
 pub(crate) fn limit(

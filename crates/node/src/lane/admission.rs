@@ -1,7 +1,7 @@
 //! Passes a lane's requests through [`FlowControl`](crate::flow_control::FlowControl).
 
 use atoll_api::Reply;
-use atoll_base::{Failure, Role, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Role, ShardId, injected_bug};
 use atoll_cluster::{RequestBody, ResponseBody, ShardRequest};
 
 use crate::flow_control::ShardBacklog;
@@ -61,6 +61,11 @@ impl Lane {
         };
         let user =
             if let RequestBody::Command(it) = &mut request.body { it.op.take_user() } else { None };
+        // An earlier copy may have been applied by the shard or replica that has the keys now.
+        let misrouted = leader.admit(&request, &self.turn).err().filter(|it| {
+            matches!(it.code, Code::StaleEpoch | Code::NotLeader | Code::NoLeader | Code::Damaged)
+        });
+        let refusal = misrouted.unwrap_or(refusal);
         let stored = leader.stored_response(&request.body, user.as_deref(), &refusal, &self.turn);
         self.turn.answer(caller, ResponseBody::Command(stored.unwrap_or(Reply::Failed(refusal))));
     }

@@ -80,7 +80,10 @@ impl LockWaiters {
         for ((origin, id), lock) in self.observed.clone() {
             if let Err(moved) = state_machine.check_serves(&lock, &KeyEnd::Single) {
                 self.cancel(origin, id);
-                turn.refuse(PendingRequest { origin, user: None, id, deadline: Time::MAX }, moved);
+                turn.refuse(
+                    PendingRequest { origin, user: None, command: None, id, deadline: Time::MAX },
+                    moved,
+                );
             }
         }
     }
@@ -221,7 +224,7 @@ impl LockWaiters {
         let gone = Failure::new(Code::NotLeader, "this replica is no longer the leader");
         for (_, origin, id) in std::mem::take(&mut self.observers).into_keys() {
             turn.refuse(
-                PendingRequest { origin, user: None, id, deadline: Time::MAX },
+                PendingRequest { origin, user: None, command: None, id, deadline: Time::MAX },
                 gone.clone(),
             );
         }

@@ -265,7 +265,7 @@ impl Replica {
         }
     }
 
-    fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
+    pub(crate) fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
         self.check_not_stopped(&request.body)?;
         let shard = self.descriptor.shard;
         let epoch = self.descriptor.epoch;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{Command, HistoryOp, IntentOp, LockReply, MergeOp, Op, Reply, Target};
-use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Feature, Happened, LogIndex, Time, injected_bug};
 use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
 use atoll_cluster::{RequestBody, StreamQuery};
 use atoll_state_machine::OwnWork;
@@ -161,7 +161,12 @@ impl Replica {
         let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {
             // That is no response: the caller would have to wait for its lock.
             Ok(Some(Reply::Lock(LockReply::Queued { .. }))) => return None,
-            Ok(None) if !is_divided && (self.has_inherited_entries() || self.task.is_some()) => {
+            Ok(None) if !is_divided && self.writes.may_have(id) => {
+                let text = "write refused for now: an earlier copy of it may be in progress";
+                let failure = Failure::new(Code::Overloaded, text).with_happened(Happened::Maybe);
+                return Some(Reply::Failed(failure));
+            }
+            Ok(None) if !is_divided && self.has_inherited_entries() => {
                 let text = "write refused for now: an earlier copy of it may be in the log";
                 return Some(Reply::Failed(Failure::new(Code::Overloaded, text)));
             }

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use atoll_api::access::count_ranges;
 use atoll_api::{
-    BatchWriter, Command, IntentOp, KeyEnd, LeaseOp, LockReply, Op, Reply, Target, TxnOp,
-    TxnResult, Waits,
+    BatchWriter, Command, CommandId, IntentOp, KeyEnd, LeaseOp, LockReply, Op, Reply, Target,
+    TxnOp, TxnResult, Waits,
 };
 use atoll_base::{Code, Failure, Happened, LeaseId, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::{CallerId, ResponseBody};
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use super::delay::WriteDelay;
 use super::lock_waiters::LockWaiters;
 use super::reads::LOCKED_MAX;
-use crate::pending_request::PendingRequest;
+use crate::pending_request::{PendingRequest, hash_of};
 use crate::turn::TurnContext;
 
 /// How long a `Forget` waits for another command, to save a log write. It holds no locks.
@@ -129,6 +129,16 @@ impl Writes {
     /// Whether the requests of this entry have not got its replies yet.
     pub(crate) fn awaits(&self, index: LogIndex) -> bool {
         self.pending.iter().any(|it| it.index == index)
+    }
+
+    /// Whether a command with this id may be queued, or proposed and not yet applied.
+    pub(crate) fn may_have(&self, id: &CommandId) -> bool {
+        /// Each refused write asks, so a longer search could occupy the lane.
+        const SEARCHED_MAX: usize = 2048;
+        let hash = Some(hash_of(id));
+        let queued = self.queued.iter().chain(&self.aside).chain(&self.unchecked).map(|it| &it.0);
+        let proposed = self.pending.iter().flat_map(|it| &it.callers);
+        self.count > SEARCHED_MAX || queued.chain(proposed).any(|it| it.command == hash)
     }
 
     pub(crate) fn has_unproposed(&self) -> bool {
