@@ -1,4 +1,4 @@
-// The Locks, Streams and Jobs tabs, each refreshed once a second.
+// The Locks, Streams and MapReduce tabs, each refreshed once a second.
 
 import { repeat, request } from './api.js';
 import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';

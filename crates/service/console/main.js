@@ -28,7 +28,7 @@ function openTab() {
   const selection = { keyspace: sessionStorage.keyspace ?? 'default', prefix: '', ...Object.fromEntries(new URLSearchParams(query)) };
   tab = Object.hasOwn(TABS, name) ? name : 'cluster';
   for (const link of document.querySelectorAll('nav a')) {
-    const target = link.textContent.toLowerCase();
+    const [target] = link.hash.slice(1).split('?');
     link.href = `#${target}?${new URLSearchParams({ keyspace: selection.keyspace })}`;
     link.ariaCurrent = target === tab ? 'page' : null;
     byId(`${target}-tab`).hidden = target !== tab;

@@ -109,6 +109,7 @@ async fn locks_streams_and_jobs_update_live() {
     page.audit("streams");
 
     page.press_on("nav [href^='#jobs']", ENTER).await;
+    page.shows("nav [aria-current]", "MapReduce").await;
     page.shows("#notice", "No MapReduce jobs").await;
     std::fs::write(dev.folder.path().join("words"), "to be or not to be\n").unwrap();
     dev.run("job run wordcount --input words --output counts");
