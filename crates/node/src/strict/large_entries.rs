@@ -6,8 +6,9 @@ use std::time::Duration;
 use atoll_base::{Entry, ShardId};
 use atoll_state_machine::{MachineError, StateMachine};
 
+use super::apply::BeforeBatch;
 use super::damage;
-use super::replica::{BeforeBatch, Replica, ReplicaState};
+use super::replica::{Replica, ReplicaState};
 use super::writes::hold_replies;
 use crate::offload::{AppliedCopy, Outcome, TaskState};
 use crate::turn::TurnContext;

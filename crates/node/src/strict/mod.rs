@@ -2,6 +2,7 @@
 //!
 //! `replica` has the state and the turn; the other modules add one feature each.
 
+mod apply;
 pub(crate) mod catalog_writes;
 mod catch_up;
 pub(crate) mod damage;
