@@ -15,6 +15,8 @@ use crate::stream_op::StreamOp;
 
 /// The longest name of a user or a host that a lease stores.
 const NAME_BYTES_MAX: usize = 255;
+/// Precedes the name of a user who has no shares. No name contains a control character.
+const WITHOUT_SHARE: char = '\0';
 
 /// A caller, as the node to which it is connected has identified it.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -39,7 +41,7 @@ pub struct OwnedGrant {
 /// A command of a user. What the shard stores for it counts against that user's shares.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnedOp {
-    /// The name of the user.
+    /// The name of the user, or the result of [`Self::user_without_share`].
     pub user: Arc<str>,
     /// Any command that names no user itself.
     pub op: Op,
@@ -64,11 +66,32 @@ pub struct LeaseOwner {
     pub age: Duration,
 }
 
+impl OwnedOp {
+    /// Marks the name of a user with the role `root`. Such a user owns only its sessions and
+    /// transactions, and no share limits it.
+    #[must_use]
+    pub fn user_without_share(name: &str) -> Arc<str> {
+        format!("{WITHOUT_SHARE}{name}").into()
+    }
+
+    /// Whether shares limit the user of a command.
+    #[must_use]
+    pub fn has_share(user: &str) -> bool {
+        !user.starts_with(WITHOUT_SHARE)
+    }
+
+    /// Returns the name of the user of a command, which is the same in every role.
+    #[must_use]
+    pub fn name_of(user: &str) -> &str {
+        user.strip_prefix(WITHOUT_SHARE).unwrap_or(user)
+    }
+}
+
 impl UserHash {
-    /// Computes the checksum of a name.
+    /// Computes the checksum of a name. A change of roles does not change it.
     #[must_use]
     pub fn of(user: &str) -> Self {
-        Self(atoll_base::checksum::crc32c(user.as_bytes()))
+        Self(atoll_base::checksum::crc32c(OwnedOp::name_of(user).as_bytes()))
     }
 }
 

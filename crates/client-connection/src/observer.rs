@@ -51,7 +51,12 @@ pub trait Observer: Send + Sync {
         false
     }
 
-    /// The user against whose shares of a shard the commands and paged reads count.
+    /// The user that the commands name. It owns their sessions and transactions.
+    fn user_of_commands(&self) -> Option<Arc<str>> {
+        None
+    }
+
+    /// The user against whose shares of a shard the paged reads count.
     fn user_with_share(&self) -> Option<Arc<str>> {
         None
     }
@@ -161,6 +166,11 @@ pub fn inherited<F: Future>(work: F) -> impl Future<Output = F::Output> {
 /// Returns [`Observer::is_awaited`] of the current task's observer; false without one.
 pub fn is_awaited() -> bool {
     OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
+}
+
+/// Returns [`Observer::user_of_commands`] of the current task's observer.
+pub fn user_of_commands() -> Option<Arc<str>> {
+    current()?.user_of_commands()
 }
 
 /// Returns [`Observer::user_with_share`] of the current task's observer.

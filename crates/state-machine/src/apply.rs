@@ -21,6 +21,7 @@ use crate::overlay::Overlay;
 use crate::own_work::OwnWork;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX, SessionTable};
 use crate::shape::AppliedSplit;
+use crate::shares::with_share;
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
 
@@ -88,6 +89,7 @@ impl StateMachine {
             lost_previous: Default::default(),
             own_work: Default::default(),
             user: None,
+            caller: None,
             stamp: Timestamp::default(),
             earlier_ms: 0,
             changed_by: Timestamp::default(),
@@ -187,7 +189,8 @@ impl ApplyBatch<'_> {
         while let Some(next) = commands.as_slice().chunks(COMMANDS_AT_ONCE).next() {
             self.kv.prefetch(next);
             for mut command in commands.by_ref().take(COMMANDS_AT_ONCE) {
-                self.kv.user = command.op.take_user();
+                self.kv.caller = command.op.take_user();
+                self.kv.user = with_share(self.kv.caller.as_ref()).cloned();
                 let place = (entry.index, replies.len() - replies_before);
                 replies.push(match self.unreadable.contains(&place) {
                     true => self.refuse_unreadable(command),
@@ -195,6 +198,7 @@ impl ApplyBatch<'_> {
                 });
             }
         }
+        self.kv.caller = None;
         self.kv.user = None;
         self.kv.flush_changes();
         self.archive_excess_sessions(replies.len() - replies_before)?;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use atoll_api::OwnedOp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Retry, ShardId};
 
-/// The name of a user who has a share.
+/// The name of a user, as in [`OwnedOp::user`].
 pub(crate) type User = Arc<str>;
 
 /// Set in the version of a record that continues with the name of its owner.
@@ -38,6 +39,11 @@ impl Share {
         // The refusal is stored with its command, so a retry can't succeed.
         Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
     }
+}
+
+/// Returns the user if shares limit it.
+pub(crate) fn with_share(user: Option<&User>) -> Option<&User> {
+    user.filter(|it| OwnedOp::has_share(it))
 }
 
 /// The most that a user may have of what the others leave.

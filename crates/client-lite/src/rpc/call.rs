@@ -224,7 +224,7 @@ impl Inner {
     /// The user of the gateway's current call, if the shard records users. Such users share no
     /// client id (SESSION-7).
     pub(crate) fn caller(&self, route: &Route) -> Option<Arc<str>> {
-        atoll_client_connection::observer::user_with_share().filter(|_| {
+        atoll_client_connection::observer::user_of_commands().filter(|_| {
             route.shard != ShardId::SYSTEM
                 && self.map.load().catalog.format().has(Feature::ResourceOwners)
         })

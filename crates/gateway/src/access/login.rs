@@ -178,6 +178,7 @@ impl Remote {
             let role = match (rights.level(), mode) {
                 (Level::Node, _) => Role::Node,
                 (Level::User, AuthMode::On) => Role::Limited,
+                (_, AuthMode::On) => Role::Root,
                 _ => Role::Unlimited,
             };
             let requester =
@@ -186,7 +187,9 @@ impl Remote {
         };
         let level = |level, mode| caller(None, Rights::of_level(level).into(), mode);
         let user = |name: &str| {
-            Some(caller(Some(name), self.access.rights_of(auth, name, auth.users.get(name)?), mode))
+            // A name from a snapshot of etcd could pass for the marked name of another user.
+            let record = auth.users.get(name).filter(|_| atoll_api::OwnedOp::has_share(name))?;
+            Some(caller(Some(name), self.access.rights_of(auth, name, record), mode))
         };
         let refused = |text: &str| Failure::new(Code::Unauthenticated, text);
         let is_node_token = |token| {

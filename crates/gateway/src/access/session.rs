@@ -135,8 +135,8 @@ impl SessionAccess {
             command.op.replace_owner(|| self.login.owner_of(caller));
             // The command may be forwarded to an older build.
             let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
-            command
-                .set_user(caller.requester.user_with_share().filter(|_| is_known()).map(Arc::from));
+            let user = caller.requester.user_of_commands();
+            command.set_user(user.filter(|_| request.shard != ShardId::SYSTEM && is_known()));
         }
     }
 

@@ -145,6 +145,10 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 }
 
 impl Observer for ObservedCall {
+    fn user_of_commands(&self) -> Option<Arc<str>> {
+        lock(&self.state).0.requester.user_of_commands()
+    }
+
     fn user_with_share(&self) -> Option<Arc<str>> {
         lock(&self.state).0.requester.user_with_share().map(Arc::from)
     }

@@ -30,7 +30,7 @@ impl Holder {
         let connection = Self::Connection(requester.connection.number);
         match requester.role {
             Role::Node => Vec::new(),
-            Role::Unlimited | Role::Pending => vec![connection],
+            Role::Root | Role::Unlimited | Role::Pending => vec![connection],
             Role::Limited => vec![connection, Self::User(requester.user.clone())],
         }
     }

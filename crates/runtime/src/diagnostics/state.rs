@@ -44,7 +44,9 @@ pub struct Diagnostics {
 pub enum Role {
     /// It has a share of the connections and of each [`Resource`].
     Limited,
-    /// `root`, or anyone while users are not enforced.
+    /// It has the role `root`, and users are enforced.
+    Root,
+    /// Anyone while users are not enforced.
     Unlimited,
     /// It has the credentials of a node.
     Node,
@@ -152,6 +154,14 @@ impl Requester {
     /// Returns the name of the user, if it has shares.
     pub fn user_with_share(&self) -> Option<&str> {
         (self.role == Role::Limited).then_some(self.user.as_str())
+    }
+
+    /// Returns the user that its commands name, if users are enforced.
+    pub fn user_of_commands(&self) -> Option<Arc<str>> {
+        match self.role {
+            Role::Root => Some(atoll_api::OwnedOp::user_without_share(&self.user)),
+            _ => self.user_with_share().map(Arc::from),
+        }
     }
 
     /// Counts an item of a resource `weight` times, if the user has a share.

@@ -46,7 +46,7 @@ use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
     CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Decision, Guard, IntentOp,
-    IntentReply, KeyEnd, LeaseOp, Op, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
+    IntentReply, KeyEnd, LeaseOp, Op, OwnedOp, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
 };
 use atoll_base::{Code, Failure, Feature, Happened, LeaseId, Sequence, Timestamp, injected_bug};
 use bytes::Bytes;
@@ -62,6 +62,7 @@ use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX};
+use crate::shares::with_share;
 use crate::state_machine::StateMachine;
 
 /// Shards of one transaction besides the anchor.
@@ -140,9 +141,15 @@ impl ApplyBatch<'_> {
         {
             return Ok(refusal);
         }
-        let owner = self.kv.user.clone();
+        let owner = self.kv.caller.clone();
         let ranges = self.intents.range_count();
         let done = match op {
+            // The caller may have prepared it, so it retries until a node has recovered the part.
+            IntentOp::Resolve { txn, .. }
+                if owner.is_some() && self.has_intent_without_owner(txn) =>
+            {
+                refuse(Code::Overloaded, "the transaction has no owner, so a node will finish it")
+            }
             _ if self.ends_txn_of_other_user(&op) => {
                 refuse(Code::PermissionDenied, "the transaction belongs to another user")
             }
@@ -196,10 +203,18 @@ impl ApplyBatch<'_> {
     /// A recovery must learn of a commit even if a merge has given the session to another user.
     fn has_own_decision(&self, txn: TxnId) -> bool {
         let decision = self.intents.decisions().get(&txn);
-        decision.is_some_and(|it| it.owner.is_none() || it.owner == self.kv.user)
+        decision.is_some_and(|it| it.owner.is_none() || self.is_caller(it.owner.as_deref()))
     }
 
-    /// Whether a user with a share would remove the intent or the decision of anyone else. If it was
+    fn is_caller(&self, owner: Option<&str>) -> bool {
+        owner.map(OwnedOp::name_of) == self.kv.caller.as_deref().map(OwnedOp::name_of)
+    }
+
+    fn has_intent_without_owner(&self, txn: TxnId) -> bool {
+        self.intents.intents().get(&txn).is_some_and(|it| it.owner.is_none())
+    }
+
+    /// Whether a user would remove the intent or the decision of anyone else. If it was
     /// left without an owner before an upgrade, a node recovers it.
     fn ends_txn_of_other_user(&self, op: &IntentOp) -> bool {
         let owner = match op {
@@ -207,7 +222,7 @@ impl ApplyBatch<'_> {
             IntentOp::Forget { txn, .. } => self.intents.decisions().get(txn).map(|it| &it.owner),
             _ => None,
         };
-        matches!((owner, &self.kv.user), (Some(owner), user @ Some(_)) if owner != user)
+        self.kv.caller.is_some() && owner.is_some_and(|it| !self.is_caller(it.as_deref()))
     }
 
     /// Commits unless the request has a stored reply, and stores one with the decision (TXN-7).
@@ -328,7 +343,7 @@ impl ApplyBatch<'_> {
             let text = format!("shard {shard} has {INTENTS_MAX} decisions open, the limit");
             return refuse(Code::Conflict, text);
         }
-        if let Some(user) = &committed.owner {
+        if let Some(user) = with_share(committed.owner.as_ref()) {
             self.intents.decision_usage.check("open decisions", 1, user, shard)?;
         }
         let (before, guarded) =
@@ -392,7 +407,7 @@ impl ApplyBatch<'_> {
                 self.kv.forget_past();
             }
             // The part is its owner's, also if a node resolves it.
-            self.kv.user = owner;
+            self.kv.user = with_share(owner.as_ref()).cloned();
             self.remember_tokens(&guards, &touched(&part), before)?;
             self.resolve_stream_steps(part)?;
         }
@@ -475,7 +490,7 @@ impl StateMachine {
         intents.chain(decisions)
     }
 
-    /// The user with a share who has left this intent or decision.
+    /// The user who has left this intent or decision.
     #[must_use]
     pub fn owner_of_unsettled(&self, found: &Unsettled) -> Option<Arc<str>> {
         match self.intents.intents().get(&found.txn) {

@@ -16,7 +16,7 @@ use super::range_locks::{RangeLock, RangeLocks};
 use super::usage::{INTENT_BYTES_MAX, INTENTS_MAX, RANGE_LOCKS_MAX, Usage};
 use crate::keys::{self, Scope, parse_txn_key};
 use crate::overlay::Overlay;
-use crate::shares::{User, read_head, write_head};
+use crate::shares::{User, read_head, with_share, write_head};
 
 const VERSION: u8 = 1;
 
@@ -142,7 +142,7 @@ impl IntentTable {
 
     /// Refuses an intent that exceeds a share of its owner.
     pub(super) fn check_shares(&self, intent: &Intent, shard: ShardId) -> Result<(), Failure> {
-        let Some(user) = &intent.owner else { return Ok(()) };
+        let Some(user) = with_share(intent.owner.as_ref()) else { return Ok(()) };
         self.intent_usage.check("open transactions", 1, user, shard)?;
         self.range_usage.check("locked ranges", count_ranges(&intent.part), user, shard)?;
         let bytes = intent.encode().len() as u64;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::{Code, Failure, ShardId};
 
-use crate::shares::{Share, User, excess, share_of};
+use crate::shares::{Share, User, excess, share_of, with_share};
 
 /// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
 /// which starts a new attempt: a retry with the same id would only get the stored refusal.
@@ -24,14 +24,14 @@ pub(super) struct Usage<const LIMIT: u64> {
 impl<const LIMIT: u64> Usage<LIMIT> {
     pub(super) fn add(&mut self, owner: Option<&User>, amount: u64) {
         self.total += amount;
-        if let Some(user) = owner.filter(|_| amount > 0) {
+        if let Some(user) = with_share(owner).filter(|_| amount > 0) {
             *self.of_users.entry(user.clone()).or_default() += amount;
         }
     }
 
     pub(super) fn remove(&mut self, owner: Option<&User>, amount: u64) {
         self.total -= amount;
-        let Some(user) = owner else { return };
+        let Some(user) = with_share(owner) else { return };
         match self.of_users.get_mut(user) {
             Some(held) if *held > amount => *held -= amount,
             _ => drop(self.of_users.remove(user)),

@@ -58,6 +58,8 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) own_work: OwnWorkState,
     /// The user of the command that is being applied, if it has a share.
     pub(crate) user: Option<User>,
+    /// The user of that command, with or without a share. It owns sessions and transactions.
+    pub(crate) caller: Option<User>,
 }
 
 /// What the current command does about a lost value that it would only return (`prev_kv`).

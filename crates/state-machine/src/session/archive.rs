@@ -19,6 +19,7 @@ use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
 use crate::overlay::{Overlay, Reads};
+use crate::shares::share_of;
 use crate::state_machine::StateMachine;
 
 /// A bucket with this many sessions takes no new client. They fill it even without their replies.
@@ -67,14 +68,14 @@ impl ApplyBatch<'_> {
         clients_max: usize,
     ) -> Result<Option<Reply>, MachineError> {
         let refusal = self.fetch_session(client, clients_max)?;
-        if let Some(user) = self.kv.user.as_deref().filter(|_| self.has_archive()) {
+        if let Some(user) = self.kv.caller.as_deref().filter(|_| self.has_archive()) {
             self.sessions.claim(client, user);
         }
         Ok(refusal.or_else(|| self.refusal_of_other_user(client)))
     }
 
     fn refusal_of_other_user(&self, client: ClientId) -> Option<Reply> {
-        let user = self.kv.user.as_deref()?;
+        let user = self.kv.caller.as_deref()?;
         self.sessions.get(client)?.refusal_of(Some(user), client)
     }
 
@@ -93,9 +94,15 @@ impl ApplyBatch<'_> {
         if self.sessions.knows(client) {
             return Ok(None);
         }
-        let session = Session::unclaimed(self.kv.user.as_deref(), self.kv.state.clock);
+        let session = Session::unclaimed(self.kv.caller.as_deref(), self.kv.state.clock);
         let share = bucket.share(session.owner, clients_max as u64);
-        if share.of_all >= share.limit {
+        // The total leaves out what a user has beyond a share, so it would never stop `root`.
+        let uncounted = if self.kv.user.is_none() {
+            share.of_user.saturating_sub(share_of(share.limit))
+        } else {
+            0
+        };
+        if share.of_all + uncounted >= share.limit {
             let text = format!(
                 "shard {} can't remember another client: it has had too many within an hour, the \
                  limit is about 3 million; use one client id for all writes of a process",
@@ -103,8 +110,12 @@ impl ApplyBatch<'_> {
             );
             return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
         }
-        let Some(user) = &self.kv.user else { return Ok(None) };
-        if let Err(Failure { message, .. }) = share.check(1, user, self.kv.scope.shard) {
+        if self.kv.caller.is_none() {
+            return Ok(None);
+        }
+        if let Some(user) = &self.kv.user
+            && let Err(Failure { message, .. }) = share.check(1, user, self.kv.scope.shard)
+        {
             // This refusal is not stored, so a retry may succeed.
             let text = format!("{message}; use one client id for all writes of a process");
             return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
@@ -123,12 +134,12 @@ impl ApplyBatch<'_> {
             let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(txn.client))?;
             let archived = bucket.take(txn.client).map_err(malformed(&self.kv.scope))?;
             let refusal =
-                archived.and_then(|it| it.refusal_of(self.kv.user.as_deref(), txn.client));
+                archived.and_then(|it| it.refusal_of(self.kv.caller.as_deref(), txn.client));
             if refusal.is_some() {
                 return Ok(refusal);
             }
             // A late commit must still be refused when the record that its client is forgotten has gone.
-            let mut session = Session::unclaimed(self.kv.user.as_deref(), self.kv.state.clock);
+            let mut session = Session::unclaimed(self.kv.caller.as_deref(), self.kv.state.clock);
             session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
             self.archive(txn.client, session)?;
         }

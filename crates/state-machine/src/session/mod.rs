@@ -23,7 +23,7 @@
 //! - **SESSION-6** From cluster format 6 on, only an idle session is dropped. One that does not fit
 //!   into memory moves to the `archive`, and a shard whose archive is full refuses new clients.
 //!   A user has a share of the archive, and its sessions cost other users no stored reply.
-//! - **SESSION-7** A session belongs to the first user with a share who writes in it. Another such
+//! - **SESSION-7** A session belongs to the first user who writes in it, in any role. Another
 //!   user is refused as a forgotten client is, and changes nothing in it. There is still one session
 //!   for each id, so no change of its user or owner lets a retry be applied again.
 //!

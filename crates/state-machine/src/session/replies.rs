@@ -88,7 +88,7 @@ struct Request {
 /// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
-    /// The first user with a share who has used it.
+    /// The first user who has used it.
     pub(super) owner: Option<UserHash>,
     /// The owner has only asked for outcomes. It counts against that share until a user writes.
     pub(super) is_unclaimed: bool,

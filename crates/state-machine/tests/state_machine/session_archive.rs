@@ -411,11 +411,68 @@ fn user_resolves_no_intent_of_root() {
     let txn = put(1, 1, "n").id.unwrap().into();
     let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() };
     let (key, part) = ("a".into(), increment_in_txn("a"));
-    shard
-        .succeed(NOW, Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards: Vec::new() }));
+    let prepare = Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards: Vec::new() });
+    shard.run(NOW, as_root("root", Command::anonymous(prepare)));
     let resolve =
         IntentOp::Resolve { txn, key: "a".into(), decision: Decision::Commit, time: None };
     let reply = shard.run(NOW, by("other", Command::anonymous(Op::Intent(resolve))));
     assert_eq!(code(&reply), Some(Code::PermissionDenied));
     assert!(shard.state_machine.has_intent(txn));
+}
+
+fn as_root(name: &str, command: Command) -> Command {
+    by(&atoll_api::OwnedOp::user_without_share(name), command)
+}
+
+/// The prepare, the commit and the resolve of one transaction.
+fn steps_of_txn() -> [Command; 3] {
+    let commit = commit_once(1, put(2, 1, "n").id.unwrap());
+    let txn = commit.id.unwrap().into();
+    let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() };
+    let part = increment_in_txn("a");
+    let prepare = IntentOp::Prepare { txn, key: "a".into(), anchor, part, guards: Vec::new() };
+    let resolve =
+        IntentOp::Resolve { txn, key: "a".into(), decision: Decision::Commit, time: None };
+    [Command::anonymous(Op::Intent(prepare)), commit, Command::anonymous(Op::Intent(resolve))]
+}
+
+#[test]
+fn transaction_of_root_keeps_its_owner_through_a_change_of_roles() {
+    let mut shard = new();
+    let [prepare, commit, resolve] = steps_of_txn();
+    shard.run(NOW, as_root("owner", prepare));
+    let reply = shard.run(NOW, as_root("owner", commit.clone()));
+    shard.reopen();
+    for role in [by, as_root] {
+        assert_eq!(
+            code(&shard.run(NOW, role("other", commit.clone()))),
+            Some(Code::SessionExpired)
+        );
+        assert_eq!(
+            code(&shard.run(NOW, role("other", resolve.clone()))),
+            Some(Code::PermissionDenied)
+        );
+        assert_eq!(shard.run(NOW, role("owner", commit.clone())), reply);
+    }
+    assert_eq!(code(&shard.run(NOW, by("owner", resolve))), None);
+    shard.check();
+}
+
+#[test]
+fn resolve_of_a_part_without_an_owner_waits_for_a_node() {
+    let mut shard = new();
+    let [prepare, commit, resolve] = steps_of_txn();
+    shard.run(NOW, prepare);
+    shard.run(NOW, by("owner", commit));
+    assert_eq!(code(&shard.run(NOW, by("owner", resolve.clone()))), Some(Code::Overloaded));
+    assert_eq!(code(&shard.run(NOW, resolve.clone())), None);
+    assert_eq!(code(&shard.run(NOW, by("owner", resolve))), None);
+}
+
+#[test]
+fn sessions_of_root_may_fill_a_bucket_but_not_exceed_it() {
+    let mut shard = new();
+    let replies = (1..=300).map(|it| shard.run(NOW, as_root("root", put_of("root", it, "a"))));
+    let applied = replies.filter(|it| code(it).is_none()).count();
+    assert!((240..300).contains(&applied), "{applied}");
 }

@@ -180,6 +180,35 @@ async fn users_of_a_gateway_share_no_client_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn root_owns_its_sessions_through_any_api() {
+    use atoll_api::{Command, CommandId, Op, PutOp};
+    use atoll_base::{ClientId, Sequence};
+
+    let cluster = Cluster::start(1, &[]).await;
+    enable_two_users(&cluster).await;
+    let root = Caller::log_in(&cluster.client_address(1), "root").await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let write = |sequence| request(sequence, [part("", [put("app/k", 0)])]);
+    send(&root, &write(1)).await.unwrap();
+    assert_eq!(send(&app, &write(2)).await.unwrap_err().code, Code::SessionExpired);
+    assert!(send(&root, &write(1)).await.unwrap().repeated);
+
+    let key = Bytes::from("app/k");
+    let id = CommandId {
+        client: ClientId(987_654),
+        sequence: Sequence(1),
+        first_unacknowledged: Sequence(1),
+        checksum: None,
+    };
+    for (user, refusal) in [("root", None), ("app", Some(Code::SessionExpired))] {
+        let keys = log_in(&cluster, user).await.keyspace("default");
+        let op = Op::Put(PutOp { key: key.clone(), ..PutOp::default() });
+        let result = keys.carry_out(&key, Command { id: Some(id), op }).await;
+        assert_eq!(result.err().map(|it| it.code), refusal);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn highest_sequence_is_refused() {
     let cluster = Cluster::start(1, &[]).await;
     enable_two_users(&cluster).await;

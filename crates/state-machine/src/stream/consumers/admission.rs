@@ -19,6 +19,7 @@ impl StateMachine {
     /// # Errors
     /// `Overloaded` beyond the shard's limit, or beyond the share of the consumer's owner.
     pub fn check_consumer_bytes(&self, op: &Op, user: Option<&User>) -> Result<(), Failure> {
+        let user = crate::shares::with_share(user);
         let (stream, name, options, worker) = match op {
             _ if !self.counters.rules.has(Feature::ResourceOwners) => return Ok(()),
             Op::Stream(StreamOp::Join(it)) => (&it.stream, &it.consumer, None, Some(it.worker)),
