@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::ops::Bound;
 
-use atoll_api::{Guard, KeyEnd, KeyRange, TxnId};
+use atoll_api::{Guard, KeyEnd, KeyRange, TxnId, UserHash};
 use atoll_base::ordkey::{KeyReader, KeyWriter, prefix_end};
 use atoll_base::{ClientId, KeyspaceId, LeaseId, Revision, Sequence, ShardId};
 use atoll_storage::Tree;
@@ -169,6 +169,15 @@ impl Scope {
         self.meta(tag).u64(txn.client.0).u64(txn.sequence.0).finish()
     }
 
+    /// The record of a decision.
+    pub(crate) fn decision_key(&self, (txn, owner): DecisionId) -> Vec<u8> {
+        let mut key = self.txn_key(DECISION, txn);
+        if let Some(owner) = owner {
+            key.extend(owner.0.to_be_bytes());
+        }
+        key
+    }
+
     /// All records with tags in `tags`.
     pub(crate) fn meta_span(&self, tags: std::ops::Range<u8>) -> Span {
         let (from, to) = (self.meta(tags.start).finish(), self.meta(tags.end).finish());
@@ -257,11 +266,17 @@ pub(crate) fn parse_mark_key(bytes: &[u8]) -> Option<(u32, &[u8])> {
     Some((keyspace, r.tail()))
 }
 
-/// Parses the transaction id from the key of an intent or a decision.
-pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<TxnId> {
+/// A transaction and its owner. After a merge, several users may have a decision with the same id.
+pub(crate) type DecisionId = (TxnId, Option<UserHash>);
+
+/// Parses the key of an intent or a decision. Only the key of a decision may have an owner.
+pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<DecisionId> {
     let mut r = KeyReader::new(bytes.get(9..)?);
     let txn = TxnId { client: ClientId(r.u64()?), sequence: Sequence(r.u64()?) };
-    r.tail().is_empty().then_some(txn)
+    match r.tail() {
+        [] => Some((txn, None)),
+        owner => Some((txn, Some(UserHash(u32::from_be_bytes(owner.try_into().ok()?))))),
+    }
 }
 
 /// Parses the number after the tag in a `SESSION`, `FORGOTTEN`, `ARCHIVE` or `LEASE` key.

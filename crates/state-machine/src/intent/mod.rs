@@ -174,7 +174,7 @@ impl ApplyBatch<'_> {
             // After a merge, a user's session may have the id of another user's decision.
             IntentOp::Outcome { txn, .. }
                 if owner.is_some()
-                    && self.intents.decisions().contains_key(&txn)
+                    && self.intents.decision(txn, None).is_some()
                     && !self.has_own_decision(txn) =>
             {
                 refuse(Code::SessionExpired, "the transaction belongs to another user")
@@ -184,7 +184,7 @@ impl ApplyBatch<'_> {
                 None => Ok(IntentReply::Outcome(self.outcome(txn))),
             },
             IntentOp::Forget { txn, .. } => {
-                self.intents.forget(txn, &self.kv.scope, &mut self.kv.overlay);
+                self.intents.forget(txn, owner.as_deref(), &self.kv.scope, &mut self.kv.overlay);
                 Ok(IntentReply::Forgotten)
             }
         };
@@ -202,8 +202,12 @@ impl ApplyBatch<'_> {
 
     /// A recovery must learn of a commit even if a merge has given the session to another user.
     fn has_own_decision(&self, txn: TxnId) -> bool {
-        let decision = self.intents.decisions().get(&txn);
+        let decision = self.decision(txn);
         decision.is_some_and(|it| it.owner.is_none() || self.is_caller(it.owner.as_deref()))
+    }
+
+    fn decision(&self, txn: TxnId) -> Option<&Committed> {
+        self.intents.decision(txn, self.kv.caller.as_deref())
     }
 
     fn is_caller(&self, owner: Option<&str>) -> bool {
@@ -219,7 +223,7 @@ impl ApplyBatch<'_> {
     fn ends_txn_of_other_user(&self, op: &IntentOp) -> bool {
         let owner = match op {
             IntentOp::Resolve { txn, .. } => self.intents.intents().get(txn).map(|it| &it.owner),
-            IntentOp::Forget { txn, .. } => self.intents.decisions().get(txn).map(|it| &it.owner),
+            IntentOp::Forget { txn, .. } => self.decision(*txn).map(|it| &it.owner),
             _ => None,
         };
         self.kv.caller.is_some() && owner.is_some_and(|it| !self.is_caller(it.as_deref()))
@@ -434,7 +438,7 @@ impl ApplyBatch<'_> {
     /// Returns the record of a committed transaction. Aborts any other by storing a refusal as the
     /// reply to its id, which a late commit then gets.
     fn outcome(&mut self, txn: TxnId) -> Option<CommitRecord> {
-        if let Some(committed) = self.intents.decisions().get(&txn) {
+        if let Some(committed) = self.decision(txn) {
             return Some(CommitRecord { intents: committed.intents.clone(), time: committed.time });
         }
         if injected_bug!(TombstoneMissing) {
@@ -483,7 +487,7 @@ impl StateMachine {
             let key = intent.key.clone();
             Unsettled { txn: *txn, anchor: intent.anchor.clone(), part: PartKey { keyspace, key } }
         });
-        let decisions = self.intents.decisions().iter().map(move |(txn, committed)| {
+        let decisions = self.intents.decisions().iter().map(move |((txn, _), committed)| {
             let anchor = PartKey { keyspace, key: committed.anchor.key.clone() };
             Unsettled { txn: *txn, part: anchor.clone(), anchor }
         });
@@ -495,7 +499,10 @@ impl StateMachine {
     pub fn owner_of_unsettled(&self, found: &Unsettled) -> Option<Arc<str>> {
         match self.intents.intents().get(&found.txn) {
             Some(it) if it.anchor == found.anchor && it.key == found.part.key => it.owner.clone(),
-            _ => self.intents.decisions().get(&found.txn)?.owner.clone(),
+            _ => {
+                let mut decisions = self.intents.decisions_of(found.txn);
+                decisions.find(|it| it.anchor.key == found.anchor.key)?.owner.clone()
+            }
         }
     }
 
@@ -533,7 +540,7 @@ impl StateMachine {
     /// Whether a transaction was committed here and may still have intents in other shards.
     #[must_use]
     pub fn has_decision(&self, txn: TxnId) -> bool {
-        self.intents.decisions().contains_key(&txn)
+        self.intents.decision(txn, None).is_some()
     }
 
     /// Whether a command would be refused with `conflict` now. Steps of transactions over several

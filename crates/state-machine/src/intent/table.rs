@@ -6,7 +6,7 @@ use std::ops::Bound;
 use atoll_api::access::{Access, accesses, count_ranges};
 use atoll_api::command_codec::{DEPTH_MAX, decode_txn, encode_txn};
 use atoll_api::resource::Resource;
-use atoll_api::{Guard, KeyEnd, PartKey, TxnId, TxnOp};
+use atoll_api::{Guard, KeyEnd, PartKey, TxnId, TxnOp, UserHash};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Failure, LeaseId, ShardId, Timestamp, injected_bug};
 use atoll_storage::Tree;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::range_locks::{RangeLock, RangeLocks};
 use super::usage::{INTENT_BYTES_MAX, INTENTS_MAX, RANGE_LOCKS_MAX, Usage};
-use crate::keys::{self, Scope, parse_txn_key};
+use crate::keys::{self, DecisionId, Scope, parse_txn_key};
 use crate::overlay::Overlay;
 use crate::shares::{User, read_head, with_share, write_head};
 
@@ -33,7 +33,7 @@ pub(crate) struct Intent {
     pub(crate) leases: BTreeSet<LeaseId>,
     /// The shard's time at the prepare. Since format 4.
     pub(crate) time: Option<Timestamp>,
-    /// The user against whose share it counts. Since format 6.
+    /// The user who has sent it. Since format 6.
     pub(crate) owner: Option<User>,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Committed {
     pub(crate) intents: Vec<PartKey>,
     /// The commit time, if the transaction has one.
     pub(crate) time: Option<Timestamp>,
-    /// The user against whose share it counts. Since format 6.
+    /// The user who has sent it. Since format 6.
     pub(crate) owner: Option<User>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct Committed {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct IntentTable {
     intents: BTreeMap<TxnId, Intent>,
-    decisions: BTreeMap<TxnId, Committed>,
+    decisions: BTreeMap<DecisionId, Committed>,
     /// The number of locks on each key, and the number of its write locks.
     keys: BTreeMap<Bytes, u32>,
     written_keys: BTreeMap<Bytes, u32>,
@@ -85,8 +85,18 @@ impl IntentTable {
         self.byte_usage.total
     }
 
-    pub(crate) fn decisions(&self) -> &BTreeMap<TxnId, Committed> {
+    pub(crate) fn decisions(&self) -> &BTreeMap<DecisionId, Committed> {
         &self.decisions
+    }
+
+    /// The decisions with this id. One without an owner comes first.
+    pub(crate) fn decisions_of(&self, txn: TxnId) -> impl Iterator<Item = &Committed> {
+        self.decisions.range((txn, None)..=(txn, Some(UserHash(u32::MAX)))).map(|(_, it)| it)
+    }
+
+    /// The user's decision with this id, or else that of anyone.
+    pub(crate) fn decision(&self, txn: TxnId, user: Option<&str>) -> Option<&Committed> {
+        self.decisions.get(&(txn, user.map(UserHash::of))).or_else(|| self.decisions_of(txn).next())
     }
 
     /// The number of range locks.
@@ -195,22 +205,29 @@ impl IntentTable {
         scope: &Scope,
         overlay: &mut Overlay<'_>,
     ) {
-        overlay.put(Tree::Meta, scope.txn_key(keys::DECISION, txn), committed.encode());
+        overlay.put(Tree::Meta, scope.decision_key(committed.id(txn)), committed.encode());
         self.insert_decision(txn, committed);
     }
 
     fn insert_decision(&mut self, txn: TxnId, committed: Committed) {
         self.decision_usage.add(committed.owner.as_ref(), 1);
-        if let Some(replaced) = self.decisions.insert(txn, committed) {
+        if let Some(replaced) = self.decisions.insert(committed.id(txn), committed) {
             self.decision_usage.remove(replaced.owner.as_ref(), 1);
         }
     }
 
     /// Deletes a decision, if it is there.
-    pub(crate) fn forget(&mut self, txn: TxnId, scope: &Scope, overlay: &mut Overlay<'_>) {
-        if let Some(committed) = self.decisions.remove(&txn) {
+    pub(crate) fn forget(
+        &mut self,
+        txn: TxnId,
+        user: Option<&str>,
+        scope: &Scope,
+        overlay: &mut Overlay<'_>,
+    ) {
+        let Some(id) = self.decision(txn, user).map(|it| it.id(txn)) else { return };
+        if let Some(committed) = self.decisions.remove(&id) {
             self.decision_usage.remove(committed.owner.as_ref(), 1);
-            overlay.delete(Tree::Meta, scope.txn_key(keys::DECISION, txn));
+            overlay.delete(Tree::Meta, scope.decision_key(id));
         }
     }
 
@@ -267,7 +284,7 @@ impl IntentTable {
     /// Loads a record from the engine.
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "transaction key", offset: 0, needed: 1 };
-        let txn = parse_txn_key(key).ok_or(malformed)?;
+        let (txn, _) = parse_txn_key(key).ok_or(malformed)?;
         let (bytes, mut r) = (value.len(), Reader::new(value));
         let (_, owner) = read_head(&mut r, VERSION, "transaction version")?;
         let anchor = PartKey::decode(&mut r)?;
@@ -291,8 +308,7 @@ impl IntentTable {
     pub(crate) fn records(&self, scope: &Scope) -> Vec<(Bytes, Bytes)> {
         let intent =
             |(txn, it): (&TxnId, &Intent)| (scope.txn_key(keys::INTENT, *txn), it.encode());
-        let decision =
-            |(txn, it): (&TxnId, &Committed)| (scope.txn_key(keys::DECISION, *txn), it.encode());
+        let decision = |(id, it): (&DecisionId, &Committed)| (scope.decision_key(*id), it.encode());
         let all = self.intents.iter().map(intent).chain(self.decisions.iter().map(decision));
         all.map(|(key, value)| (key.into(), value.into())).collect()
     }
@@ -325,6 +341,10 @@ impl Intent {
 }
 
 impl Committed {
+    fn id(&self, txn: TxnId) -> DecisionId {
+        (txn, self.owner.as_deref().map(UserHash::of))
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         self.anchor.encode(write_head(&mut w, VERSION, self.owner.as_ref()));

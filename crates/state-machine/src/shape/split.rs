@@ -94,8 +94,7 @@ impl ApplyBatch<'_> {
                 KeyReader::new(&key[9..]).string().map(|name| Bytes::copy_from_slice(&name))
             }
             keys::DECISION => {
-                let decision =
-                    parse_txn_key(key).and_then(|txn| self.intents.decisions().get(&txn));
+                let decision = parse_txn_key(key).and_then(|id| self.intents.decisions().get(&id));
                 decision.map(|decision| decision.anchor.key.clone())
             }
             _ => return Ok(None),

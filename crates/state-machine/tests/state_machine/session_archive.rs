@@ -476,3 +476,30 @@ fn sessions_of_root_may_fill_a_bucket_but_not_exceed_it() {
     let applied = replies.filter(|it| code(it).is_none()).count();
     assert!((240..300).contains(&applied), "{applied}");
 }
+
+#[test]
+fn merge_keeps_the_decisions_of_two_users_with_one_id() {
+    let mut left = new();
+    let mut right = left.split(NOW, &"m".into(), Epoch(2));
+    for (shard, user) in [(&mut left, "a"), (&mut right, "z")] {
+        let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: user.into() };
+        let part = increment_in_txn(user);
+        let commit =
+            IntentOp::Commit { anchor, intents: Vec::new(), part, guards: Vec::new(), after: None };
+        shard.run(NOW, by(user, identified(1, 1, 1, Op::Intent(commit))));
+    }
+    left.merge(NOW, right, Epoch(3));
+    left.check();
+    for user in ["a", "z"] {
+        let found = left.state_machine.unsettled().find(|it| it.anchor.key == user).unwrap();
+        assert_eq!(left.state_machine.owner_of_unsettled(&found).as_deref(), Some(user));
+        let txn = found.txn;
+        for op in [
+            IntentOp::Outcome { txn, key: user.into() },
+            IntentOp::Forget { txn, key: user.into() },
+        ] {
+            assert_eq!(code(&left.run(NOW, by(user, Command::anonymous(Op::Intent(op))))), None);
+        }
+    }
+    assert!(!left.state_machine.has_unsettled());
+}
