@@ -27,8 +27,9 @@ pub(super) struct RateLimit {
     /// The requests since `counted_from`, refused ones too.
     arrived: u64,
     counted_from: Time,
-    /// The requests per second in the last reports of this node, and of all others.
-    own_rate: u64,
+    /// The same for the two rounds before, the older one first.
+    earlier: [(u64, Time); 2],
+    /// The requests per second in the last reports of all other nodes.
     other_rate: u64,
     /// The recent rates of the other nodes. They fall by at most half per round, so that nodes
     /// whose load comes in pulses do not each take the whole rate.
@@ -46,7 +47,7 @@ impl RateLimit {
             filled_at: now,
             arrived: 0,
             counted_from: now,
-            own_rate: 0,
+            earlier: [(0, now); 2],
             other_rate: 0,
             demands: BTreeMap::new(),
         }
@@ -77,16 +78,23 @@ impl RateLimit {
         self.tokens = (self.tokens - tokens(requests)).max(-debt_max);
     }
 
-    /// The requests per second that arrive at all nodes.
+    /// The requests per second that arrive at all nodes, for a refusal.
+    ///
+    /// This node's are counted over at least a second. A shorter burst that has emptied the bucket
+    /// is only known to be over the limit.
     pub(super) fn total_rate(&self, now: Time) -> u64 {
-        self.other_rate.saturating_add(self.own_rate.max(self.current_rate(now)))
+        let [(older, from), (newer, _)] = self.earlier;
+        let arrived = self.arrived.saturating_add(older).saturating_add(newer);
+        let own = per_second(arrived, now.since(from).max(Duration::from_secs(1)));
+        self.other_rate.saturating_add(own).max(self.limit.saturating_add(1))
     }
 
     /// Returns the rate at this node since the last call.
     pub(super) fn measure(&mut self, now: Time) -> u64 {
-        self.own_rate = self.current_rate(now);
+        let rate = per_second(self.arrived, now.since(self.counted_from));
+        self.earlier = [self.earlier[1], (self.arrived, self.counted_from)];
         (self.arrived, self.counted_from) = (0, now);
-        self.own_rate
+        rate
     }
 
     /// Takes the rates of the other nodes that have responded, of `nodes` in all (QUOTA-2).
@@ -110,14 +118,14 @@ impl RateLimit {
         self.share = if is_cut_off { tokens(self.limit) / nodes as i128 } else { left };
     }
 
-    fn current_rate(&self, now: Time) -> u64 {
-        let micros = now.since(self.counted_from).as_micros().max(1);
-        u64::try_from((u128::from(self.arrived) * 1_000_000).div_ceil(micros)).unwrap_or(u64::MAX)
-    }
-
     fn tokens_in(&self, time: Duration) -> i128 {
         self.share * time.as_nanos() as i128 / TOKEN
     }
+}
+
+fn per_second(requests: u64, time: Duration) -> u64 {
+    let rate = (u128::from(requests) * 1_000_000).div_ceil(time.as_micros().max(1));
+    u64::try_from(rate).unwrap_or(u64::MAX)
 }
 
 fn tokens(requests: u64) -> i128 {

@@ -90,10 +90,21 @@ fn nodes_divide_the_rate_by_their_demand() {
 }
 
 #[test]
+fn refusal_does_not_extrapolate_a_burst() {
+    let mut limiter = limiter(&catalog(None, Some(3), &[]));
+    for (ms, rate) in [(1, 50), (501, 100)] {
+        let now = Time::from_millis(ms);
+        let [.., last] = [(); 50].map(|()| admit(&mut limiter, put(), now));
+        assert_eq!(last, Err(Refusal::RateQuota { keyspace: "default", rate, limit: 3 }.into()));
+        limiter.report(&[], Time::from_millis(ms + 499));
+    }
+}
+
+#[test]
 fn flood_refuses_neither_keepalives_nor_commits_nor_a_backup() {
     let (mut limiter, now) = (limiter(&catalog(None, Some(3), &[])), Time::from_millis(1));
     assert_eq!(admit(&mut limiter, put(), now), Ok(()));
-    let refusal = Refusal::RateQuota { keyspace: "default", rate: 2000, limit: 3 };
+    let refusal = Refusal::RateQuota { keyspace: "default", rate: 4, limit: 3 };
     assert_eq!(admit(&mut limiter, put(), now), Err(refusal.into()));
     let anchor = PartKey { keyspace: KeyspaceId(2), key: "k".into() };
     let commit = |intents| {
