@@ -9,7 +9,7 @@
 //! - **APPLY-1** The same log gives the same bytes in the engine and the same replies, regardless
 //!   of batch boundaries, restarts and snapshots.
 //! - **APPLY-2** A command that changes keys adds one revision; one that does not adds none, except
-//!   [`Op::DropHistory`](atoll_api::Op::DropHistory). A refused one changes nothing but its client's session.
+//!   `Op::DropHistory`. A refused one changes nothing but its client's session.
 //! - **APPLY-3** A command that carries an id takes effect at most once; a retry gets the first
 //!   reply, byte for byte, or an error that the reply is no longer kept.
 //! - **APPLY-4** Every change from the compact revision on can be replayed, in revision order, with
@@ -17,7 +17,7 @@
 //! - **APPLY-5** All state is bounded by [`MachineLimits`].
 //! - **APPLY-6** The applied index is in the same engine batch as the entries' writes.
 //!
-//! Reading order: [`command`](atoll_api::command) and [`reply`](atoll_api::reply) (input and output), [`state_machine`] and [`apply`]
+//! Reading order: [`atoll_api`] (input and output), [`state_machine`] and [`apply`]
 //! (the loop), `kv` (the data model), `session` (exactly once), [`watch`], [`snapshot`]; `lease`
 //! and `lock`, and `locks_and_leases` for their effect on keys; `intent` for transactions over
 //! several shards; [`stream`]; `shape`, split and merge. [`versions`] is separate: the storage of
@@ -59,6 +59,10 @@ pub mod state_machine;
 pub mod stream;
 pub mod versions;
 pub mod watch;
+
+// Released paths. The crates of this workspace import from `atoll_api`.
+#[doc(hidden)]
+pub use atoll_api::*;
 
 pub use apply::{Applied, ApplyBatch};
 pub use compares::ComparesView;

@@ -241,9 +241,9 @@ structs! {
         role_changed, membership, in_sync
     }
     atoll_raft::Write { id, term, index, hard_state, entries, after }
-    atoll_api::PartKey { keyspace, key }
-    atoll_api::TxnId { client, sequence }
-    atoll_api::VersionId { origin, number, part }
+    atoll_state_machine::PartKey { keyspace, key }
+    atoll_state_machine::TxnId { client, sequence }
+    atoll_state_machine::VersionId { origin, number, part }
 }
 
 enums! {
@@ -348,5 +348,5 @@ enums! {
     atoll_raft::ReadError { Compacted { wanted, first }, Damaged { index, reason } }
     atoll_raft::SendState { Probe { waiting }, Replicate, Snapshot }
     atoll_raft::VoteDecision { Refused, Granted, GrantedTermOnly }
-    atoll_api::Replaces { All, These(_) }
+    atoll_state_machine::Replaces { All, These(_) }
 }
