@@ -6,8 +6,10 @@ mod deferral;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::time::Duration;
 
 use atoll_api::{ConsumerInfo, Token, Worker, WorkerReport};
+use atoll_base::backoff::doubled;
 use atoll_base::{Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
@@ -479,7 +481,9 @@ impl Consumer {
             self.set(offset, State::Spent);
             return Failed::Spent;
         }
-        let doubled = BACKOFF_MIN_MS << failures.saturating_sub(1).min(12);
+        let first = Duration::from_millis(BACKOFF_MIN_MS);
+        let doublings = failures.saturating_sub(1).try_into().unwrap_or(u32::MAX);
+        let doubled = doubled(first, doublings, Duration::MAX).as_millis() as u64;
         self.back_off(offset, token, pause_ms.unwrap_or(doubled).min(BACKOFF_MAX_MS))
     }
 
