@@ -36,7 +36,7 @@ pub struct Output {
     /// Leader changes, as routing hints.
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
     /// Cross-shard transactions that seem abandoned by their coordinators. The node must settle
-    /// them; they are reported repeatedly until then.
+    /// them in the name of the given owner; they are reported repeatedly until then.
     pub unsettled: Vec<(Unsettled, Option<std::sync::Arc<str>>)>,
     /// Shards whose fencing marks the node should sweep. They are reported repeatedly until then.
     pub marks_to_sweep: Vec<ShardId>,
