@@ -386,6 +386,7 @@ impl StateMachine {
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,
     /// lock delays, and the pauses and holds of streams.
+    /// Those of leases come first.
     #[must_use]
     pub fn timed(&self) -> Vec<Effect> {
         let lease = |(id, lease): (LeaseId, &Lease)| Effect::LeaseGranted {

@@ -408,7 +408,7 @@ impl Replica {
         self.check_leader_contact(turn);
         self.run_retention(turn);
         let is_discarding = self.discard_state_before_split(turn);
-        self.has_moved_changes() || has_more || is_discarding
+        self.has_moved_changes() || has_more || is_discarding || self.timers.has_backlog()
     }
 
     fn serve_state(&mut self, turn: &mut TurnContext) -> bool {

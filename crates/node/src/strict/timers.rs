@@ -14,8 +14,10 @@
 //! * **TIMER-3** A lease can't be renewed once its expiry is proposed: that may be committed.
 //! * **TIMER-4** A timer whose proposed expiry had no effect, as when a transaction locks a key of
 //!   the lease, fires again shortly.
+//! * **TIMER-5** A shard may have over a million timers, so a new leader starts them in several
+//!   turns. Later effects wait behind them. Those of leases never wait: a keep-alive needs its timer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -128,6 +130,8 @@ pub(crate) struct Timers {
     proposed: BTreeMap<LogIndex, Vec<Due>>,
     /// Applied, but not yet in the engine.
     held: Vec<Effect>,
+    /// The effects that have yet to start or stop their timers (TIMER-5).
+    backlog: VecDeque<Effect>,
     /// The time of the log's clock for which [`Due::Clean`] is set.
     cleaning_at: Option<Timestamp>,
     /// A split or a step of a merge was applied in this turn.
@@ -144,13 +148,37 @@ impl Timers {
         self.is_reshaped = true;
     }
 
-    /// Rebuilds the timers after a split or merge. Existing ones keep their deadline or stay
-    /// proposed (TIMER-3); new ones get their full duration.
-    fn recount(&mut self, state_machine: &StateMachine, now: Time) {
-        let before = std::mem::take(&mut self.timers);
-        for effect in state_machine.timed() {
-            self.count(&effect, now);
+    /// Starts the timers of all leases in full, and as many others as one turn may.
+    fn start_all(&mut self, state_machine: &StateMachine, turn: &TurnContext) {
+        self.backlog = state_machine.timed().into();
+        while let Some(effect) = self.backlog.pop_front_if(|it| is_of_lease(it)) {
+            self.count(&effect, turn.now);
         }
+        self.work_off_backlog(0, turn);
+    }
+
+    /// `added` is the number of this turn's effects, so that the backlog shrinks under any load.
+    fn work_off_backlog(&mut self, added: usize, turn: &TurnContext) {
+        for _ in 0..turn.config.limits.inline_rows_max.max(1).saturating_add(added as u64) {
+            let Some(effect) = self.backlog.pop_front() else { break };
+            self.count(&effect, turn.now);
+        }
+        if self.backlog.is_empty() {
+            self.backlog.shrink_to_fit();
+        }
+    }
+
+    /// Whether the next turn has timers to start.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Rebuilds the timers after a split or merge. Existing ones keep their deadline or stay
+    /// proposed (TIMER-3); new ones and those in the backlog get their full duration.
+    fn recount(&mut self, state_machine: &StateMachine, turn: &TurnContext) {
+        let before = std::mem::take(&mut self.timers);
+        self.order.clear();
+        self.start_all(state_machine, turn);
         self.order.clear();
         for (due, timer) in &mut self.timers {
             let kept = before.get(due).filter(|old| old.at.is_none() || old.length == timer.length);
@@ -160,6 +188,7 @@ impl Timers {
     }
 
     fn set(&mut self, due: Due, length_ms: u64, now: Time) {
+        atoll_base::work::add(1);
         self.unset(&due);
         let length = Duration::from_millis(length_ms);
         let at = now.after(if injected_bug!(LeasesCutShort) { length / 4 } else { length });
@@ -208,13 +237,19 @@ impl Timers {
             self.stop(turn);
             self.term = Some(term);
             self.history.begin(turn.now, turn.config.maintenance.history_hold);
-            for effect in state_machine.timed() {
+            self.start_all(state_machine, turn);
+            if !self.timers.is_empty() {
                 atoll_base::cov_mark!("a new leader started a deadline in full");
-                self.count(&effect, turn.now);
             }
         } else {
+            if self.has_backlog() {
+                self.work_off_backlog(held.len(), turn);
+            }
             for effect in held {
-                self.count(&effect, turn.now);
+                match self.has_backlog() && !is_of_lease(&effect) {
+                    true => self.backlog.push_back(effect.clone()),
+                    false => self.count(&effect, turn.now),
+                }
                 match effect {
                     Effect::Stream(effect) => self.deliveries.note(effect),
                     effect => self.lock_waiters.notify(effect, turn),
@@ -222,7 +257,7 @@ impl Timers {
             }
         }
         if std::mem::take(&mut self.is_reshaped) {
-            self.recount(state_machine, turn.now);
+            self.recount(state_machine, turn);
             self.lock_waiters.on_reshaped(state_machine, turn);
             self.deliveries.note_reshaped();
         }
@@ -282,6 +317,7 @@ impl Timers {
             self.timers.clear();
             self.order.clear();
             self.proposed.clear();
+            self.backlog = VecDeque::new();
             self.waiting_schedules = WaitingSchedules::default();
         }
     }
@@ -493,6 +529,10 @@ impl Timers {
             keys,
         })
     }
+}
+
+fn is_of_lease(effect: &Effect) -> bool {
+    matches!(effect, Effect::LeaseGranted { .. } | Effect::LeaseEnded { .. })
 }
 
 /// Adds to a response where these leases have other copies.

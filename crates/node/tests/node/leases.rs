@@ -14,7 +14,7 @@ use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, NodeId, Sequence}
 use atoll_cluster::{
     Include, KeepAliveResponse, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
-use atoll_node::Maintenance;
+use atoll_node::{Limits, Maintenance};
 use bytes::Bytes;
 
 const A: LeaseId = LeaseId(1);
@@ -485,4 +485,26 @@ fn transaction_of_acks_does_not_wait_for_a_locked_message() {
     let (key, part, guards) = (key("jobs"), acks(1), Vec::new());
     shard.op(Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards })).unwrap();
     assert_eq!(shard.op(Op::Txn(acks(2))).unwrap_err().code, Code::Conflict);
+}
+
+#[test]
+fn new_leader_starts_many_timers_in_several_turns() {
+    const WAITERS: u64 = 500;
+    let limits = Limits { inline_rows_max: 10, ..Limits::default() };
+    let mut shard = Shard(Cluster::with_limits(3, Maintenance::default(), limits));
+    shard.grant(A, 60_000, 0);
+    shard.grant(B, 60_000, 0);
+    shard.take("m", A, 1);
+    let old = shard.leader();
+    for request in 1..=WAITERS {
+        shard.0.call(old, DATA, command(acquire("m", B, request, Wait::For(8000))));
+    }
+    shard.run(500);
+    shard.0.crash(old);
+    shard.0.turn_work_max = 0;
+    shard.run(4000);
+    assert!((10..WAITERS / 5).contains(&shard.0.turn_work_max), "{}", shard.0.turn_work_max);
+    assert_eq!(shard.lock("m").unwrap().busy.waiting, WAITERS);
+    shard.run(8000);
+    assert_eq!(shard.lock("m").unwrap().busy.waiting, 0);
 }

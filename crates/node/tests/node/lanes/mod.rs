@@ -95,6 +95,8 @@ pub struct Cluster {
     pub time_dispute: TimeDispute,
     /// The allocations of all turns so far.
     pub allocations: u64,
+    /// The most work of one turn so far.
+    pub turn_work_max: u64,
     /// Nodes are told no later format than this.
     pub format_max: ClusterFormat,
 }
@@ -126,6 +128,7 @@ impl Cluster {
             clock_ahead_ms: 0,
             time_dispute: TimeDispute::default(),
             allocations: 0,
+            turn_work_max: 0,
             format_max: ClusterFormat::NEWEST,
         };
         for id in &bootstrap_replicas {
@@ -250,7 +253,9 @@ impl Cluster {
             let mut clock = ClockReading::from(wall);
             clock.dispute = self.time_dispute;
             let turn = || node.lane.turn(self.now, clock, &mut node.inputs, &mut output);
+            let work_before = atoll_base::work::total();
             self.allocations += allocation_counter::measure(turn).count_total;
+            self.turn_work_max = self.turn_work_max.max(atoll_base::work::total() - work_before);
             if node.damaged_shards.after_turn(&mut node.lane, &mut output).is_some() {
                 node.rebuild_at.get_or_insert(self.now);
             }
