@@ -30,6 +30,7 @@ use std::time::Duration;
 use atoll_api::UserHash;
 use atoll_base::{Backoff, Code, Epoch, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_transport::rarely_ready;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -483,8 +484,8 @@ async fn serve(shared: &Shared, connection: Connection) -> Failure {
     tokio::select! {
         failure = read => failure,
         failure = write(shared, &mut *calls) => failure,
-        never = sweep_while_busy(shared) => never,
-        never = probe_while_watching(shared) => never,
+        never = rarely_ready(sweep_while_busy(shared)) => never,
+        never = rarely_ready(probe_while_watching(shared)) => never,
     }
 }
 

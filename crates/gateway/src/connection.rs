@@ -6,15 +6,15 @@
 //! An idle connection is pinged and closed if nothing arrives. Any received byte counts, so slow
 //! readers stay connected.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use atoll_transport::Accepted;
 use atoll_transport::limits::WireLimits;
+use atoll_transport::{Accepted, rarely_ready};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::Either;
@@ -69,10 +69,10 @@ pub(super) async fn serve(
     let service = Arc::new(service);
     // The set wakes its task once more if it has polled all of its entries. This one prevents that.
     let mut calls = FuturesUnordered::from_iter([Either::Left(std::future::pending::<usize>())]);
-    let mut stopped = pin!(super::deadline::stopped(stop));
+    let mut stopped = rarely_ready(super::deadline::stopped(stop));
     let mut is_stopping = false;
     std::future::poll_fn(|cx| {
-        if !is_stopping && stopped.as_mut().poll(cx).is_ready() {
+        if !is_stopping && Pin::new(&mut stopped).poll(cx).is_ready() {
             is_stopping = true;
             http.graceful_shutdown();
         }

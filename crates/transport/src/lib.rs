@@ -24,6 +24,7 @@ pub mod limits;
 pub mod link;
 pub mod node_token;
 pub mod outbox;
+mod rarely_ready;
 #[cfg(feature = "links")]
 pub mod response_chunks;
 mod shared_stream;
@@ -36,6 +37,7 @@ pub use accept::{
     AcceptLimits, Accepted, AcceptedProtocols, Capacity, ConnectInfo, Protocol, accept,
 };
 pub use connect::connect;
+pub use rarely_ready::rarely_ready;
 pub use shared_stream::SharedStream;
 pub use tls::{Callers, Tls, TlsError, TlsIdentity};
 

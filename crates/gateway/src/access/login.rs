@@ -97,7 +97,7 @@ impl Remote {
         tokio::select! {
             biased;
             ended = task => Some(ended),
-            () = self.connection.closed() => None,
+            () = atoll_transport::rarely_ready(self.connection.closed()) => None,
         }
     }
 

@@ -33,6 +33,7 @@ use super::partners::{KeepaliveRate, Partners};
 use super::stats::add;
 use crate::accept::{AcceptLimits, Accepted, AcceptedProtocols, LINK, Protocol, accept};
 use crate::limits::WireLimits;
+use crate::rarely_ready::rarely_ready;
 use crate::stub::peer_v1::peer_server::{self, Peer};
 use crate::tls::Callers;
 
@@ -123,7 +124,7 @@ impl Receiver {
         let ended = tokio::select! {
             // Check isolation first, or the first frames of a new connection would get through.
             biased;
-            _ = isolation.wait_for(|isolated| *isolated) => return,
+            _ = rarely_ready(isolation.wait_for(|isolated| *isolated)) => return,
             ended = self.take_all(&mut link) => ended,
         };
         let Err(why) = ended else { return };
@@ -153,7 +154,7 @@ impl Receiver {
         tokio::select! {
             // Before the first frame, and again when this node learns an id.
             biased;
-            why = tokio::task::coop::unconstrained(refused) => {
+            why = rarely_ready(tokio::task::coop::unconstrained(refused)) => {
                 Err(Ended::Refused(why.unwrap_or_default()))
             }
             ended = self.take_frames(link, frames, hello) => ended,
@@ -177,7 +178,7 @@ impl Receiver {
         let mut rate = rate_of(&hello, &partners.borrow_and_update());
         loop {
             let mut keepalive_at = Instant::now();
-            let mut wanted = std::pin::pin!(other_rate(&hello, &mut partners, rate));
+            let mut wanted = rarely_ready(other_rate(&hello, &mut partners, rate));
             // Postponing a timer is much cheaper than starting one for each frame.
             let mut silence = std::pin::pin!(sleep(rate.silence_max(settings)));
             rate = loop {
