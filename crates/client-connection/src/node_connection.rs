@@ -139,40 +139,50 @@ impl NodeConnection {
     /// Sends a request and waits for the response until the deadline.
     ///
     /// Cancel safe: other calls are unaffected, but the outcome of this one is unknown.
-    pub async fn call(&self, request: CallSpec) -> Result<ResponseBody, Failure> {
-        let response = self.call_leader(request, || Box::pin(std::future::pending())).await;
-        ResponseBody::split_place(response).0
+    pub fn call(&self, request: CallSpec) -> impl Future<Output = Result<ResponseBody, Failure>> {
+        let never = || -> BoxFuture<'static, NodeId> { Box::pin(std::future::pending()) };
+        self.send(request, never, false)
     }
 
     /// As `call`. If the response is slow, the call also ends when `new_leader` names a node.
     /// A refusal keeps its place, as in [`ResponseBody::join_place`].
-    pub async fn call_leader<'a>(
+    pub fn call_leader<'a>(
         &self,
         request: CallSpec,
         new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
-    ) -> Result<ResponseBody, Failure> {
-        let attempt = Attempt::begin(request.shard, &request.body);
-        let (response, stages) = match self.send(request, new_leader).await {
-            Ok(Notice::Response(response, stages)) => (response, stages),
-            Ok(Notice::Slow(_)) => {
-                (Err(self.shared.closed(Happened::Maybe)), StageTimes::default())
-            }
-            Err(failure) => (Err(failure), StageTimes::default()),
-        };
-        let (response, place) = ResponseBody::split_place(response);
-        ResponseBody::join_place(attempt.end(response, stages), place)
+    ) -> impl Future<Output = Result<ResponseBody, Failure>> {
+        self.send(request, new_leader, true)
     }
 
-    /// Returns the last notice of a call.
+    /// Each further `async fn` that passes the request on would add a copy of it to every call.
     async fn send<'a>(
         &self,
         request: CallSpec,
         new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
-    ) -> Result<Notice, Failure> {
-        let _permit = self.admit(&request).await?;
+        keeps_place: bool,
+    ) -> Result<ResponseBody, Failure> {
+        let attempt = Attempt::begin(request.shard, &request.body);
+        let _permit = match self.admit(&request).await {
+            Ok(permit) => permit,
+            Err(failure) => return attempt.end(Err(failure), StageTimes::default()),
+        };
         let (tx, rx) = oneshot::channel();
         let slot = Slot::Call { deadline: request.deadline, sent: false, slow_at: None, tx };
-        let id = self.shared.enqueue(request, slot)?;
+        let (response, stages) = match self.shared.enqueue(request, slot) {
+            Ok(id) => self.response(id, rx, new_leader).await,
+            Err(failure) => (Err(failure), StageTimes::default()),
+        };
+        let (response, place) = ResponseBody::split_place(response);
+        ResponseBody::join_place(attempt.end(response, stages), place.filter(|_| keeps_place))
+    }
+
+    /// Waits for the end of a queued call.
+    async fn response<'a>(
+        &self,
+        id: u64,
+        rx: oneshot::Receiver<Notice>,
+        new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
+    ) -> (Result<ResponseBody, Failure>, StageTimes) {
         let abandon = Abandon { shared: &self.shared, id };
         let mut notice = rx.await;
         while let Ok(Notice::Slow(mut rx)) = notice {
@@ -185,7 +195,10 @@ impl NodeConnection {
             };
         }
         std::mem::forget(abandon); // the slot is free already
-        notice.map_err(|_| self.shared.closed(Happened::Maybe))
+        match notice {
+            Ok(Notice::Response(response, stages)) => (response, stages),
+            _ => (Err(self.shared.closed(Happened::Maybe)), StageTimes::default()),
+        }
     }
 
     /// Starts a watch or an election observation. The first item reports its start or an error.

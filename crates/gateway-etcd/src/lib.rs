@@ -48,7 +48,7 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::deadline::request_timeout;
 use atoll_gateway::etcd::refusal;
-use atoll_gateway::etcd::translate::KEYSPACE_METADATA;
+use atoll_gateway::etcd::translate::{KEYSPACE_HEADER, KEYSPACE_METADATA};
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
@@ -58,6 +58,7 @@ use atoll_transport::stub::v3electionpb::election_server;
 use atoll_transport::stub::v3lockpb::lock_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::sync::watch as signal;
+use tonic::codegen::http::HeaderName;
 use tonic::{Request, Status};
 
 use self::etcd_store::EtcdStore;
@@ -68,7 +69,7 @@ use crate::etcd_store::LOCAL_READ_TIMEOUT;
 /// The reported etcd version. Clients use it to detect features.
 const VERSION: &str = "3.5.13";
 /// Set to `true` by clients that want to fail fast without a leader.
-const LEADER_METADATA: &str = "hasleader";
+static LEADER_HEADER: HeaderName = HeaderName::from_static("hasleader");
 /// The request timeout, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// Polls for a store's leader before reporting none; together they cover an election.
@@ -176,8 +177,8 @@ impl Etcd {
 
     /// The store that a request is for.
     async fn open<T>(&self, request: &Request<T>) -> Result<CallContext, Status> {
-        let metadata = request.metadata();
-        let name = match metadata.get(KEYSPACE_METADATA) {
+        let metadata = request.metadata().as_ref();
+        let name = match metadata.get(&KEYSPACE_HEADER) {
             None => &self.keyspace,
             Some(name) => name.to_str().map_err(|_| {
                 Status::invalid_argument(format!("{KEYSPACE_METADATA} is not a keyspace name"))
@@ -185,7 +186,7 @@ impl Etcd {
         };
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));
         let known = lock(&self.stores).get(name).cloned();
-        let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
+        let wants_leader = metadata.get(&LEADER_HEADER).is_some_and(|v| v == "true");
         let call = match known {
             Some(known) if !known.store.is_dropped() => known,
             _ => Box::pin(self.find(name)).await.map_err(|f| refusal::while_starting(&f))?,

@@ -19,11 +19,12 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Whether this is an uncompressed protobuf gRPC request.
 pub(super) fn is_plain(head: &http::request::Parts) -> bool {
+    static ENCODING: http::HeaderName = http::HeaderName::from_static("grpc-encoding");
     let headers = &head.headers;
     let content = headers.get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
     head.method == http::Method::POST
         && matches!(content, Some(b"application/grpc" | b"application/grpc+proto"))
-        && headers.get("grpc-encoding").is_none_or(|encoding| encoding == "identity")
+        && headers.get(&ENCODING).is_none_or(|encoding| encoding == "identity")
 }
 
 /// Encodes a message with its prefix.

@@ -10,7 +10,7 @@ use tonic::codegen::http::{HeaderValue, Uri};
 
 use super::access::Access;
 use super::etcd::methods::descriptor;
-use super::etcd::translate::KEYSPACE_METADATA;
+use super::etcd::translate::KEYSPACE_HEADER;
 
 /// So much of a message is searched. Encoders write fields in the order of their numbers, and the
 /// keyspace comes before keys and values.
@@ -45,7 +45,7 @@ impl KeyspaceName {
         if !ETCD_SERVICES.iter().any(|service| path.starts_with(service)) {
             return None;
         }
-        let header = head.headers.get(KEYSPACE_METADATA).cloned();
+        let header = head.headers.get(&KEYSPACE_HEADER).cloned();
         Some(header.map_or_else(|| Self::EtcdDefault(access.clone()), Self::InHeader))
     }
 

@@ -39,7 +39,7 @@ pub(super) use self::feed::Feed;
 use self::catch_up::{CatchUpWatch, blank, ended, keys, start};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
-use super::{CallContext, Etcd, LEADER_METADATA};
+use super::{CallContext, Etcd, LEADER_HEADER};
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
@@ -63,7 +63,8 @@ impl watch_server::Watch for Etcd {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> RpcResult<Self::WatchStream> {
         let call = self.open(&request).await?;
-        let wants_leader = request.metadata().get(LEADER_METADATA).is_some_and(|v| v == "true");
+        let wants_leader =
+            request.metadata().as_ref().get(&LEADER_HEADER).is_some_and(|v| v == "true");
         let outbox = Arc::new(Outbox::new(CallMemory::current().watching(call.store.shard)));
         let responses = Responses::new(outbox.clone(), call.store.clone());
         let watches = Watches {

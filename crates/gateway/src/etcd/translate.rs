@@ -4,6 +4,7 @@ use atoll_api::{DeleteOp, KeyEnd, KeyValue, PutOp};
 use atoll_base::{LeaseId, Revision};
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
+use tonic::codegen::http::HeaderName;
 
 /// Decodes `range_end`: empty means a single key, a zero byte means unbounded.
 pub fn range_end(start: &Bytes, end: Bytes) -> KeyEnd {
@@ -57,3 +58,5 @@ pub fn delete(wire: pb::DeleteRangeRequest) -> DeleteOp {
 
 /// Selects a keyspace other than the default.
 pub const KEYSPACE_METADATA: &str = "atoll-keyspace";
+/// The same name, which a lookup need not parse.
+pub static KEYSPACE_HEADER: HeaderName = HeaderName::from_static(KEYSPACE_METADATA);
