@@ -229,6 +229,7 @@ impl<'e> Overlay<'e> {
             return Bytes::from(make(Vec::with_capacity(about)));
         }
         self.buffer.clear();
+        self.buffer.reserve(about);
         self.buffer = make(std::mem::take(&mut self.buffer));
         self.blocks.keep(&self.buffer)
     }

@@ -64,6 +64,11 @@ impl DamagedShards {
     pub fn after_turn(&mut self, lane: &mut Lane, output: &mut Output) -> Option<String> {
         let now = lane.turn.now;
         self.note_failed_reads(&*lane.turn.engine, now);
+        if self.shards.is_empty() && lane.turn.engine.table_to_rebuild().is_none() {
+            (self.since, self.restart_at, self.search) = (None, None, None);
+            lane.damage_check_at = None;
+            return None;
+        }
         self.forget_repaired(&*lane.turn.engine, now);
         for (shard, it) in self.shards.iter_mut().filter(|(shard, _)| lane.owns(**shard)) {
             it.source = lane.source_of(*shard);
@@ -138,8 +143,11 @@ impl DamagedShards {
     }
 
     fn note_failed_reads(&mut self, engine: &dyn Engine, now: Time) {
-        let found = damage_by_shard(engine, engine.take_failed_reads());
-        for (shard, values) in found.unwrap_or_default() {
+        let failed = engine.take_failed_reads();
+        if failed.is_empty() {
+            return;
+        }
+        for (shard, values) in damage_by_shard(engine, failed).unwrap_or_default() {
             let damaged = self.shards.entry(shard).or_insert_with(|| DamagedShard {
                 reason: values[0].reason.clone(),
                 confirmed_at: now,

@@ -23,6 +23,9 @@ impl Lane {
     /// Wakes the replicas that are due, and removes those whose data is deleted.
     pub(crate) fn step_leaderless(&mut self) {
         let all = &mut self.leaderless;
+        if all.replicas.is_empty() {
+            return;
+        }
         let due = all.timers.iter().take_while(|(at, _)| *at <= self.turn.now);
         all.touched.extend(due.map(|(_, shard)| *shard));
         let is_deleted = |s: &ShardId| matches!(all.replicas[s].phase, Phase::Deleted);

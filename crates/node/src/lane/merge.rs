@@ -188,6 +188,9 @@ impl Lane {
 
     /// Deletes remnants that will not be absorbed. Called after the turn's engine write.
     pub(crate) fn sweep_remnants(&mut self) {
+        if self.remnants.is_empty() {
+            return;
+        }
         for (shard, (merged, held)) in std::mem::take(&mut self.remnants) {
             let Some(Merge::Merged { left, absorbed_at }) = merged.merge else { continue };
             let is_opening = self.opening.contains_key(&left);

@@ -153,6 +153,9 @@ impl LeaderlessReplicas {
 
     /// Adds the turn's changes to its engine batch.
     pub(crate) fn apply(&mut self, turn: &mut TurnContext) {
+        if self.touched.is_empty() {
+            return;
+        }
         for shard in self.touched.clone() {
             self.guarded(shard, turn, Replica::apply);
         }

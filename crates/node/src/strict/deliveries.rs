@@ -218,6 +218,9 @@ impl Deliveries {
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
         self.changed_workers.clear();
         self.changed_streams.clear();
+        if self.workers.is_empty() && self.readers.is_empty() && self.over_limit.is_empty() {
+            return;
+        }
         for caller in self.take_out(|_| true) {
             let text = "this replica is no longer the leader";
             turn.refuse(caller, Failure::new(Code::NotLeader, text));

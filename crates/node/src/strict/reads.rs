@@ -323,7 +323,8 @@ impl Reads {
                 self.serve_one(caller, what, state_machine, timers, turn);
             }
         }
-        for (index, mut group) in std::mem::take(&mut self.confirmed) {
+        for _ in 0..self.confirmed.len() {
+            let Some((index, mut group)) = self.confirmed.pop_front() else { break };
             if index > applied && !injected_bug!(ReadUnapplied) {
                 atoll_base::cov_mark!("a read waited for its index to be applied");
                 self.confirmed.push_back((index, group));

@@ -51,6 +51,9 @@ impl Reservations {
 
     /// Ends the reservations whose time is over.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
+        if self.0.is_empty() {
+            return;
+        }
         let (now, count) = (turn.now, self.0.len());
         self.0.extract_if(.., |_, held| held.until <= now).for_each(|(_, held)| held.refuse(turn));
         if self.0.len() < count {

@@ -126,5 +126,5 @@ fn turns_of_a_lone_request_allocate_little() {
         };
         (0..10).map(count).skip(3).min().unwrap()
     });
-    assert!(counts[0] <= 96 && counts[1] <= 10, "a put and a get on three nodes: {counts:?}");
+    assert!(counts[0] <= 90 && counts[1] <= 9, "a put and a get on three nodes: {counts:?}");
 }

@@ -250,7 +250,9 @@ impl WatchHub {
             0 => Previous::Unwanted,
             _ => Previous::Wanted,
         };
-        self.queue_watchers(&events);
+        if !events.is_empty() && !self.watchers.is_empty() {
+            self.queue_watchers(&events);
+        }
         for event in events {
             let (revision, before) = (event.revision, self.through);
             assert!(revision > before, "event at revision {revision} fed after {before}");

@@ -18,7 +18,7 @@ use std::time::Duration;
 use atoll_replica::PeerMessage;
 use atoll_wire::peer::{self, encode};
 use atoll_wire::peer_v1::{PeerFrame, Vitals};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
@@ -369,8 +369,9 @@ impl State {
 /// Encodes a frame with its length prefix.
 pub(super) fn framed(frame: &PeerFrame) -> Bytes {
     let length = frame.encoded_len();
-    let mut bytes = BytesMut::with_capacity(4 + length);
+    let mut bytes = Vec::with_capacity(4 + length);
     bytes.put_u32(u32::try_from(length).expect("messages are bounded far below 4 GiB"));
-    frame.encode(&mut bytes).expect("the buffer has space for the encoded length");
-    bytes.freeze()
+    // `encode` would compute the length again.
+    frame.encode_raw(&mut bytes);
+    bytes.into()
 }

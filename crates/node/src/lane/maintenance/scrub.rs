@@ -126,6 +126,9 @@ impl Lane {
 
     /// Takes the views at markers, and drops idle checks. Called after the turn's engine write.
     pub(crate) fn serve_scrubs(&mut self) {
+        if self.turn.scrubs.files.is_empty() && self.turn.scrubs.replicas.is_empty() {
+            return;
+        }
         let now = self.turn.now;
         self.turn.scrubs.files.retain(|_, (expires, _)| now < *expires);
         let mut hashes = std::mem::take(&mut self.turn.scrubs.replicas);

@@ -44,6 +44,9 @@ impl Replica {
     pub(crate) fn serve_outgoing(&mut self, turn: &mut TurnContext) {
         self.sweep_outgoing(turn);
         self.review_lagging(turn);
+        if self.lagging.snapshots_wanted.is_empty() {
+            return;
+        }
         for to in std::mem::take(&mut self.lagging.snapshots_wanted) {
             let transfer = turn.catch_ups.transfers.get(&(self.shard(), to));
             if self.follower(to).is_some_and(|it| it.is_witness) {

@@ -150,7 +150,8 @@ fn process_output(
         }
         output.answers.clear();
     }
-    for (to, mut messages) in std::mem::take(&mut output.messages) {
+    // An emptied map keeps its memory for a later turn.
+    while let Some((to, mut messages)) = output.messages.pop_first() {
         ctx.snapshots.hold(to, &mut messages);
         ctx.links.send(to, messages);
     }

@@ -67,7 +67,7 @@ struct Worker {
     next_removal: Instant,
 }
 
-/// Writes that become durable together.
+/// Writes that become durable together. A commit empties the group and keeps its memory.
 #[derive(Default)]
 struct Group {
     lanes: Vec<LaneId>,
@@ -77,18 +77,16 @@ struct Group {
 }
 
 impl Group {
-    /// Drains `jobs` into one group.
-    fn of(jobs: &mut Vec<LogJob>) -> Self {
-        let mut group = Self::default();
+    /// Drains `jobs` into the group.
+    fn fill(&mut self, jobs: &mut Vec<LogJob>) {
         for job in jobs.drain(..) {
-            group.lanes.push(job.lane);
-            group.tickets.push(job.write.ticket);
-            group.batches.push(job.write.batch);
+            self.lanes.push(job.lane);
+            self.tickets.push(job.write.ticket);
+            self.batches.push(job.write.batch);
             for (to, mut messages) in job.write.after {
-                group.after.entry(to).or_default().append(&mut messages);
+                self.after.entry(to).and_modify(|it| it.append(&mut messages)).or_insert(messages);
             }
         }
-        group
     }
 }
 
@@ -103,14 +101,15 @@ impl Worker {
     fn run(&mut self) {
         let _guard = AbortOnPanic("the log thread");
         let ctx = self.ctx.clone();
-        let mut jobs = Vec::new();
+        let (mut jobs, mut group) = (Vec::new(), Group::default());
         loop {
             self.remove_surplus();
             let has_work = self.wrote || self.writer.surplus_spares() > 0;
             match ctx.log.take(&mut jobs, has_work.then_some(MAINTAIN_AFTER)) {
                 Taken::Items(waited) => {
                     observe(&ctx.metrics.log_wait, waited);
-                    self.commit(Group::of(&mut jobs));
+                    group.fill(&mut jobs);
+                    self.commit(&mut group);
                 }
                 Taken::Nudged if ctx.health.wants_sync.swap(false, Relaxed) => self.try_disk(),
                 Taken::TimedOut | Taken::Nudged if self.wrote => self.maintain(),
@@ -122,7 +121,7 @@ impl Worker {
 
     /// Writes and syncs a group, then notifies lanes and peers. Retries while the disk is full. Any
     /// other error aborts the process, since the disk's contents are then unknown.
-    fn commit(&mut self, group: Group) {
+    fn commit(&mut self, group: &mut Group) {
         loop {
             lock(&self.ctx.health.log).is_busy = true;
             let is_recent = |(at, bytes): (Instant, u64)| {
@@ -174,7 +173,7 @@ impl Worker {
         let _ = std::fs::remove_file(path);
     }
 
-    fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {
+    fn done(&mut self, group: &mut Group, written: WrittenAt, took: Duration) {
         let metrics = &self.ctx.metrics;
         observe(&metrics.log_write, took.saturating_sub(written.sync_time));
         observe(&metrics.fsync, written.sync_time);
@@ -187,7 +186,7 @@ impl Worker {
         self.wrote = true;
         self.unchecked = self.unchecked.map(|(at, bytes)| (at, bytes + written.bytes));
         self.full(None);
-        for (to, messages) in std::mem::take(&mut group.after) {
+        while let Some((to, messages)) = group.after.pop_first() {
             self.ctx.links.send(to, messages);
         }
         self.notify_lanes(group, written.entries);
@@ -217,10 +216,10 @@ impl Worker {
     }
 
     /// Reports each completed write to its lane, with the locations of its entries.
-    fn notify_lanes(&self, group: Group, entries: Vec<WrittenEntry>) {
+    fn notify_lanes(&self, group: &mut Group, entries: Vec<WrittenEntry>) {
         let mut entries = entries.into_iter();
-        for ((lane, ticket), batch) in group.lanes.into_iter().zip(group.tickets).zip(group.batches)
-        {
+        let writes = group.lanes.drain(..).zip(group.tickets.drain(..));
+        for ((lane, ticket), batch) in writes.zip(group.batches.drain(..)) {
             let count = batch.records.iter().filter(|r| is_entry(r)).count();
             let entries = entries.by_ref().take(count).collect();
             self.ctx.lanes.scheduler(lane).on_written(Input::Written { ticket, entries });
