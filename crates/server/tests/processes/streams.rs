@@ -122,6 +122,8 @@ async fn subjects_and_delays_survive_a_restart() {
     assert_eq!(run(&cluster, 0, "stream consume jobs --as mailer -n 2").await, "now\nsoon\n");
     let said = run(&cluster, 0, "stream info jobs -o json").await;
     assert!(said.contains(r#""delayed":1"#) && said.contains(r#"["jobs.>","other"]"#), "{said}");
+    assert!(said.contains(r#""retrying":0"#) && said.contains(r#""paused":0"#), "{said}");
+    assert!(run(&cluster, 0, "stream info jobs").await.contains("retrying"));
     run(&cluster, 0, "stream set-subjects jobs --none").await;
     assert!(run(&cluster, 1, "request jobs.mail now").await.contains("no responders"));
 }

@@ -226,3 +226,16 @@ async fn empty_lease_of_another_user_is_not_renewed_while_a_shard_is_silent() {
     assert_eq!(failure.code, atoll_base::Code::PermissionDenied);
     renew(vec![own.id()]).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_without_an_owner_serves_whoever_may_write_its_keys() {
+    let cluster = Cluster::start(1, &[]).await;
+    let lease = cluster.client(LONG).await.keyspace("default").leases().grant(LONG).await.unwrap();
+    two_teams(&cluster).await;
+    let [app, guest] = [log_in(&cluster, "app").await, log_in(&cluster, "guest").await];
+    let (own, other, id) = (app.keyspace("default"), guest.keyspace("default"), lease.id());
+    assert!(own.leases().renew(id).await.unwrap().is_some());
+    own.put_with(put("app/key", id)).await.unwrap();
+    assert_denied(other.leases().revoke(id).await);
+    assert_eq!(own.leases().revoke(id).await, Ok(1));
+}
