@@ -508,3 +508,20 @@ fn new_leader_starts_many_timers_in_several_turns() {
     shard.run(8000);
     assert_eq!(shard.lock("m").unwrap().busy.waiting, 0);
 }
+
+#[test]
+fn end_of_a_lease_with_many_locks_needs_no_copy_of_them() {
+    const LOCKS: u64 = 2000;
+    let limits = Limits { inline_rows_max: 1000, ..Limits::default() };
+    let mut shard = Shard(Cluster::with_limits(1, Maintenance::default(), limits));
+    shard.grant(A, 600_000, 0);
+    for request in 1..=LOCKS {
+        shard.take(&request.to_string(), A, request);
+    }
+    let leader = shard.leader();
+    shard.0.holds_tasks.insert(leader);
+    shard.start(Op::Lease(LeaseOp::Revoke { id: A }));
+    let node = shard.0.nodes.get_mut(&leader).unwrap();
+    let peak = allocation_counter::measure(|| drop(node.tasks.remove(0).run(&node.engine)));
+    assert!(peak.bytes_max / LOCKS < 700, "{} bytes per lock", peak.bytes_max / LOCKS);
+}

@@ -79,8 +79,8 @@ pub(super) struct Lock {
     /// Who has made the semaphore, or whose session has left the lock in a delay.
     pub(super) owner: Option<User>,
     pub(super) delay: Option<Delay>,
-    /// All requests, by place.
-    claims: BTreeMap<u64, QueueEntry>,
+    /// All requests, by place. Most locks have one, and a node of the map has room for eleven.
+    claims: BTreeMap<u64, Box<QueueEntry>>,
     held: BTreeMap<Token, u64>,
     queue: BTreeSet<u64>,
     by_request: BTreeMap<(LeaseId, u64), u64>,
@@ -99,7 +99,7 @@ impl Lock {
     }
 
     pub(super) fn entry(&self, place: u64) -> Option<&QueueEntry> {
-        self.claims.get(&place)
+        self.claims.get(&place).map(AsRef::as_ref)
     }
 
     pub(super) fn place_of(&self, session: LeaseId, request: u64) -> LockRequestState {
@@ -113,7 +113,7 @@ impl Lock {
 
     pub(super) fn holder_with(&self, token: Token) -> Option<(u64, &QueueEntry)> {
         let place = *self.held.get(&token)?;
-        Some((place, self.claims.get(&place)?))
+        Some((place, self.entry(place)?))
     }
 
     pub(super) fn oldest_token(&self) -> Option<Token> {
@@ -121,7 +121,7 @@ impl Lock {
     }
 
     pub(super) fn claims(&self) -> impl Iterator<Item = (u64, &QueueEntry)> {
-        self.claims.iter().map(|(place, entry)| (*place, entry))
+        self.claims.iter().map(|(place, entry)| (*place, &**entry))
     }
 
     pub(super) fn has_claims_of(&self, session: LeaseId) -> bool {
@@ -133,7 +133,7 @@ impl Lock {
     }
 
     pub(super) fn waiting(&self) -> impl Iterator<Item = (u64, &QueueEntry)> {
-        self.queue.iter().filter_map(|place| Some((*place, self.claims.get(place)?)))
+        self.queue.iter().filter_map(|place| Some((*place, self.entry(*place)?)))
     }
 
     pub(super) fn has_claims(&self) -> bool {
@@ -175,7 +175,7 @@ impl Lock {
             Some(token) => self.hold(place, token, entry.mode),
             None => drop(self.queue.insert(place)),
         }
-        self.claims.insert(place, entry);
+        self.claims.insert(place, Box::new(entry));
     }
 
     fn hold(&mut self, place: u64, token: Token, mode: Mode) {
@@ -192,12 +192,12 @@ impl Lock {
         let mode = entry.mode;
         self.queue.remove(&place);
         self.hold(place, token, mode);
-        self.claims.get(&place)
+        self.entry(place)
     }
 
     /// Removes a request.
     pub(super) fn remove(&mut self, place: u64) -> Option<QueueEntry> {
-        let entry = self.claims.remove(&place)?;
+        let entry = *self.claims.remove(&place)?;
         self.by_request.remove(&(entry.session, entry.request));
         self.queue.remove(&place);
         if let Some(token) = entry.token {

@@ -5,6 +5,7 @@ mod stored;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use atoll_api::{
     AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
@@ -75,7 +76,8 @@ impl Step<'_, '_> {
 /// The locks of a shard.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct LockTable {
-    locks: BTreeMap<Bytes, Lock>,
+    /// A large entry is applied to a copy of the table, which shares the locks until they change.
+    locks: BTreeMap<Bytes, Arc<Lock>>,
     /// The locks that each session holds or waits for.
     by_session: BTreeMap<LeaseId, BTreeSet<Bytes>>,
     claims: u64,
@@ -126,10 +128,10 @@ impl LockTable {
     }
 
     fn get_or_insert(&mut self, name: &Bytes) -> &mut Lock {
-        self.locks.entry(name.clone()).or_insert_with(|| {
+        Arc::make_mut(self.locks.entry(name.clone()).or_insert_with(|| {
             self.bytes += name.len() as u64;
-            Lock::default()
-        })
+            Arc::default()
+        }))
     }
 
     /// The smallest token of every lock that is held, in the order of names.
@@ -138,7 +140,7 @@ impl LockTable {
     }
 
     pub(crate) fn info(&self, name: &[u8]) -> Option<LockInfo> {
-        self.locks.get(name).map(Lock::info)
+        self.locks.get(name).map(|it| it.info())
     }
 
     pub(crate) fn list(&self, from: Bytes) -> impl Iterator<Item = ListedLock> {
@@ -213,7 +215,7 @@ impl LockTable {
             }
             LockOp::EndDelay { lock, number, term } => {
                 step.check_term(term)?;
-                let found = self.locks.get_mut(&lock);
+                let found = self.locks.get_mut(&lock).map(Arc::make_mut);
                 let Some(found) = found.filter(|l| l.delay.is_some_and(|d| d.number == number))
                 else {
                     let text = format!("lock {} has no delay {number}", text(&lock));
@@ -337,7 +339,8 @@ impl LockTable {
     fn grant(&mut self, name: &Bytes, place: u64, step: &mut Step<'_, '_>) -> Token {
         step.counters.fence += 1;
         let token = Token(step.counters.fence);
-        let lock = self.locks.get_mut(name).expect("a lock with a request exists");
+        let lock =
+            self.locks.get_mut(name).map(Arc::make_mut).expect("a lock with a request exists");
         let entry = lock.grant(place, token).expect("the claim was just found");
         step.put_claim(name, place, entry);
         if entry.mode == Mode::Exclusive {
@@ -443,7 +446,7 @@ impl LockTable {
             self.usage.remove(old.owner.as_ref(), claim_cost(name, &old.value));
             self.usage.add(old.owner.as_ref(), claim_cost(name, &value));
         }
-        let Some(lock) = self.locks.get_mut(name) else { return Ok(()) };
+        let Some(lock) = self.locks.get_mut(name).map(Arc::make_mut) else { return Ok(()) };
         self.bytes -= lock.entry(place).map_or(0, |entry| claim_bytes(name, entry));
         if let Some(entry) = lock.set_value(place, Bytes::copy_from_slice(&value)) {
             self.bytes += claim_bytes(name, entry);
@@ -464,7 +467,7 @@ impl LockTable {
         why: Option<LeaveReason>,
         step: &mut Step<'_, '_>,
     ) {
-        let Some(lock) = self.locks.get_mut(name) else { return };
+        let Some(lock) = self.locks.get_mut(name).map(Arc::make_mut) else { return };
         let Some(entry) = lock.remove(place) else { return };
         step.charge(PAIR_BYTES);
         self.claims -= 1;
@@ -493,7 +496,7 @@ impl LockTable {
 
     /// Grants requests from the head of the queue while possible (LOCK-3); drops an idle lock.
     fn settle(&mut self, name: &Bytes, step: &mut Step<'_, '_>) {
-        while let Some(place) = self.locks.get(name).and_then(Lock::ready) {
+        while let Some(place) = self.locks.get(name).and_then(|it| it.ready()) {
             step.charge(PAIR_BYTES);
             let token = self.grant(name, place, step);
             if let Some(entry) = self.locks.get(name).and_then(|lock| lock.entry(place)) {
@@ -501,8 +504,8 @@ impl LockTable {
                 step.effects.push(Effect::Granted { claim, place, token });
             }
         }
-        if self.locks.get(name).is_some_and(Lock::is_idle) {
-            let owner = self.locks.remove(name).and_then(|lock| lock.owner);
+        if self.locks.get(name).is_some_and(|it| it.is_idle()) {
+            let owner = self.locks.remove(name).and_then(|lock| lock.owner.clone());
             self.usage.remove(owner.as_ref(), name.len());
             self.bytes -= name.len() as u64;
             step.overlay.delete(Tree::Meta, step.scope.lock_key(name));
@@ -543,7 +546,7 @@ impl LockTable {
     }
 
     pub(crate) fn count_grantable(&self, name: &[u8]) -> u64 {
-        self.locks.get(name).map_or(0, Lock::grantable_count)
+        self.locks.get(name).map_or(0, |it| it.grantable_count())
     }
 
     /// Starts a lock delay. One that is in progress is never shortened.
@@ -554,7 +557,7 @@ impl LockTable {
         holder: Option<User>,
         step: &mut Step<'_, '_>,
     ) {
-        let Some(lock) = self.locks.get_mut(name) else { return };
+        let Some(lock) = self.locks.get_mut(name).map(Arc::make_mut) else { return };
         if lock.owner.is_none() && lock.limit.unwrap_or(0) == 0 {
             self.usage.add(holder.as_ref(), name.len());
             lock.owner = holder;
