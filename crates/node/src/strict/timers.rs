@@ -132,6 +132,8 @@ pub(crate) struct Timers {
     held: Vec<Effect>,
     /// The effects that have yet to start or stop their timers (TIMER-5).
     backlog: VecDeque<Effect>,
+    /// The timers from before a split or merge that the backlog has not started again yet.
+    before_reshape: BTreeMap<Due, Timer>,
     /// The time of the log's clock for which [`Due::Clean`] is set.
     cleaning_at: Option<Timestamp>,
     /// A split or a step of a merge was applied in this turn.
@@ -165,6 +167,7 @@ impl Timers {
         }
         if self.backlog.is_empty() {
             self.backlog.shrink_to_fit();
+            self.before_reshape.clear();
         }
     }
 
@@ -174,17 +177,12 @@ impl Timers {
     }
 
     /// Rebuilds the timers after a split or merge. Existing ones keep their deadline or stay
-    /// proposed (TIMER-3); new ones and those in the backlog get their full duration.
+    /// proposed (TIMER-3); new ones get their full duration.
     fn recount(&mut self, state_machine: &StateMachine, turn: &TurnContext) {
-        let before = std::mem::take(&mut self.timers);
+        self.timers.remove(&Due::Clean);
+        self.before_reshape.append(&mut self.timers);
         self.order.clear();
         self.start_all(state_machine, turn);
-        self.order.clear();
-        for (due, timer) in &mut self.timers {
-            let kept = before.get(due).filter(|old| old.at.is_none() || old.length == timer.length);
-            timer.at = kept.map_or(timer.at, |old| old.at);
-            self.order.extend(timer.at.map(|at| (at, due.clone())));
-        }
     }
 
     fn set(&mut self, due: Due, length_ms: u64, now: Time) {
@@ -192,8 +190,11 @@ impl Timers {
         self.unset(&due);
         let length = Duration::from_millis(length_ms);
         let at = now.after(if injected_bug!(LeasesCutShort) { length / 4 } else { length });
-        self.order.insert((at, due.clone()));
-        self.timers.insert(due, Timer { length, at: Some(at) });
+        let old = self.before_reshape.remove(&due);
+        let old = old.filter(|old| old.at.is_none() || old.length == length);
+        let at = old.map_or(Some(at), |old| old.at);
+        self.order.extend(at.map(|at| (at, due.clone())));
+        self.timers.insert(due, Timer { length, at });
     }
 
     pub(crate) fn unset(&mut self, due: &Due) {
@@ -274,6 +275,9 @@ impl Timers {
         }
         let later = self.proposed.split_off(&applied.next());
         for due in std::mem::replace(&mut self.proposed, later).into_values().flatten() {
+            if let Some(old) = self.before_reshape.get_mut(&due) {
+                old.at = old.at.or(Some(now.after(RETRY_AFTER)));
+            }
             if self.timers.get(&due).is_none_or(|timer| timer.at.is_some()) {
                 continue;
             }
@@ -318,6 +322,7 @@ impl Timers {
             self.order.clear();
             self.proposed.clear();
             self.backlog = VecDeque::new();
+            self.before_reshape.clear();
             self.waiting_schedules = WaitingSchedules::default();
         }
     }

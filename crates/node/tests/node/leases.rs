@@ -510,6 +510,25 @@ fn new_leader_starts_many_timers_in_several_turns() {
 }
 
 #[test]
+fn split_keeps_the_deadlines_of_many_timers() {
+    let limits = Limits { inline_rows_max: 100, ..Limits::default() };
+    let mut shard = Shard(Cluster::with_limits(3, Maintenance::default(), limits));
+    shard.grant(A, 60_000, 0);
+    shard.grant(B, 60_000, 0);
+    shard.take("m", A, 1);
+    let leader = shard.leader();
+    for request in 1..=500 {
+        shard.0.call(leader, DATA, command(acquire("m", B, request, Wait::For(20_000))));
+    }
+    shard.run(10_000);
+    let at = Bytes::from("x");
+    shard.0.change(|it| Ok(atoll_cluster::plan::split(it, "default", &at)?.map(|plan| plan.txn)));
+    assert_eq!(shard.lock("m").unwrap().busy.waiting, 500);
+    shard.run(11_000);
+    assert_eq!(shard.lock("m").unwrap().busy.waiting, 0);
+}
+
+#[test]
 fn end_of_a_lease_with_many_locks_needs_no_copy_of_them() {
     const LOCKS: u64 = 2000;
     let limits = Limits { inline_rows_max: 1000, ..Limits::default() };
