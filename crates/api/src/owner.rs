@@ -41,7 +41,7 @@ pub struct OwnedGrant {
 /// A command of a user. What the shard stores for it counts against that user's shares.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnedOp {
-    /// The name of the user, or the result of [`Self::user_without_share`].
+    /// The name of the user, or the result of [`Self::user_without_share`] or [`Self::user_of_recovery`].
     pub user: Arc<str>,
     /// Any command that names no user itself.
     pub op: Op,
@@ -74,6 +74,19 @@ impl OwnedOp {
         format!("{WITHOUT_SHARE}{name}").into()
     }
 
+    /// Marks the name of a user whose transaction a node recovers. Locks must not wait for room in
+    /// that user's shares, so none applies.
+    #[must_use]
+    pub fn user_of_recovery(user: &str) -> Arc<str> {
+        format!("{WITHOUT_SHARE}{WITHOUT_SHARE}{}", Self::name_of(user)).into()
+    }
+
+    /// Whether a user with the role `root` has sent the command itself.
+    #[must_use]
+    pub fn is_root(user: &str) -> bool {
+        user.strip_prefix(WITHOUT_SHARE).is_some_and(Self::has_share)
+    }
+
     /// Whether shares limit the user of a command.
     #[must_use]
     pub fn has_share(user: &str) -> bool {
@@ -83,7 +96,7 @@ impl OwnedOp {
     /// Returns the name of the user of a command, which is the same in every role.
     #[must_use]
     pub fn name_of(user: &str) -> &str {
-        user.strip_prefix(WITHOUT_SHARE).unwrap_or(user)
+        user.trim_start_matches(WITHOUT_SHARE)
     }
 }
 

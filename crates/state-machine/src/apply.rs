@@ -307,10 +307,12 @@ impl ApplyBatch<'_> {
         if let Some(refusal) = self.load_session(id.client, BUCKET_CLIENTS_MAX)? {
             return Ok(refusal);
         }
-        let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
-        match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
+        match self.admit(&id) {
             Admission::Known(reply) => Ok(command.op.reply_to_retry(reply)),
             Admission::New => {
+                if let Some(refusal) = self.refuse_if_aborted(&id, &command.op) {
+                    return Ok(refusal);
+                }
                 let is_step = matches!(command.op, Op::Intent(_) | Op::CommitOnce(_));
                 let reply = self.execute(command.op, Some(id))?;
                 let has_left = is_elsewhere(&reply) && !injected_bug!(StaleEpochStored);
@@ -321,8 +323,7 @@ impl ApplyBatch<'_> {
                 }
                 let stores_place = self.kv.counters.rules.has(Feature::RefusalPlaces);
                 let reply = reply.at(self.kv.refused_at.get().filter(|_| stores_place));
-                let limits = &self.kv.limits;
-                self.sessions.keep(&id, &reply, limits, &mut self.kv.state.forgotten_next);
+                self.keep_reply(&id, &reply);
                 Ok(reply)
             }
         }

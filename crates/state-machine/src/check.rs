@@ -202,8 +202,7 @@ impl StateMachine {
 
     fn check_sessions(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let record =
-            |(client, record): (_, Vec<u8>)| (scope.session_key(client).into(), record.into());
+        let record = |(id, record): (_, Vec<u8>)| (scope.session_key(id).into(), record.into());
         let wanted = self.sessions.records().map(record);
         self.check_records(view, "sessions", keys::SESSION..keys::SESSION + 1, wanted)
     }

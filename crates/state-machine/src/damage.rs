@@ -156,11 +156,10 @@ impl ApplyBatch<'_> {
             Ok(None) => {}
         }
         let refusal = Reply::Failed(failure);
-        let (state, limits) = (&mut self.kv.state, &self.kv.limits);
-        match self.sessions.admit(&id, state.clock, limits, &mut state.forgotten_next) {
+        match self.admit(&id) {
             Admission::Known(reply) => command.op.reply_to_retry(reply),
             Admission::New => {
-                self.sessions.keep(&id, &refusal, limits, &mut state.forgotten_next);
+                self.keep_reply(&id, &refusal);
                 refusal
             }
         }

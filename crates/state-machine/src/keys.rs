@@ -104,8 +104,8 @@ impl Scope {
         self.meta(tag).finish()
     }
 
-    pub(crate) fn session_key(&self, client: ClientId) -> Vec<u8> {
-        self.meta(SESSION).u64(client.0).finish()
+    pub(crate) fn session_key(&self, (client, owner): SessionId) -> Vec<u8> {
+        with_owner(self.meta(SESSION).u64(client.0).finish(), owner)
     }
 
     pub(crate) fn bucket_key(&self, number: u64) -> Vec<u8> {
@@ -171,11 +171,7 @@ impl Scope {
 
     /// The record of a decision.
     pub(crate) fn decision_key(&self, (txn, owner): DecisionId) -> Vec<u8> {
-        let mut key = self.txn_key(DECISION, txn);
-        if let Some(owner) = owner {
-            key.extend(owner.0.to_be_bytes());
-        }
-        key
+        with_owner(self.txn_key(DECISION, txn), owner)
     }
 
     /// All records with tags in `tags`.
@@ -268,6 +264,17 @@ pub(crate) fn parse_mark_key(bytes: &[u8]) -> Option<(u32, &[u8])> {
 
 /// A transaction and its owner. After a merge, several users may have a decision with the same id.
 pub(crate) type DecisionId = (TxnId, Option<UserHash>);
+
+/// Identifies a session by its client and its owner.
+pub(crate) type SessionId = (ClientId, Option<UserHash>);
+
+/// Appends the owner, if there is one.
+pub(crate) fn with_owner(mut bytes: Vec<u8>, owner: Option<UserHash>) -> Vec<u8> {
+    if let Some(owner) = owner {
+        bytes.extend(owner.0.to_be_bytes());
+    }
+    bytes
+}
 
 /// Parses the key of an intent or a decision. Only the key of a decision may have an owner.
 pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<DecisionId> {

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{IntentOp, IntentReply, Op, Reply, Unsettled};
+use atoll_api::Unsettled;
 use atoll_base::{Code, Failure, Feature};
-use atoll_cluster::call::Call;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -84,42 +83,6 @@ impl Inner {
         }
     }
 
-    /// Runs a call of a recovery in the name of the transaction's owner.
-    async fn recover_as(
-        &self,
-        owner: &Arc<str>,
-        request: Request,
-    ) -> (usize, Result<ResponseBody, Failure>) {
-        let Request { number, to, body, call, .. } = request;
-        let (mut owned, mut is_query) = (body.clone(), false);
-        if let RequestBody::Command(command) = &mut owned {
-            is_query = matches!(command.op, Op::Intent(IntentOp::Outcome { .. }));
-            command.set_user(Some(Arc::clone(owner)));
-        }
-        let (dest, deadline) = (Where::Part(&to), || Instant::now() + SETTLE_TIMEOUT);
-        let ask = |body: RequestBody, mut call: Call| async move {
-            self.run(&mut call, dest, deadline(), |_| body.clone()).await.map(|(_, it)| it)
-        };
-        // Locks must not wait for room in the owner's share of the sessions.
-        let first = if is_query { call.clone().ending_on(Code::Overloaded) } else { call.clone() };
-        let mut result = ask(owned.clone(), first).await;
-        if is_query && result.as_ref().is_err_and(|it| it.code != Code::NotFound) {
-            // Only a stored refusal stops a delayed commit, and the node can store one in any session.
-            result = ask(body, call.clone()).await;
-            if let Ok(ResponseBody::Command(Reply::Intent(IntentReply::Outcome(Some(_))))) = result
-            {
-                result = match ask(owned, call).await {
-                    // The decision is another user's.
-                    Err(failure) if failure.code == Code::SessionExpired => {
-                        Ok(ResponseBody::Command(Reply::Intent(IntentReply::Outcome(None))))
-                    }
-                    other => other,
-                };
-            }
-        }
-        (number, result)
-    }
-
     /// Runs the calls concurrently.
     async fn exchange(
         &self,
@@ -181,21 +144,23 @@ impl Client {
     /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions
     /// that their shards report. Idempotent.
     pub async fn settle(&self, found: Unsettled) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        self.inner().coordinate(&mut Coordinator::recover(found), deadline).await;
+        self.settle_as(found, None).await;
     }
 
     /// As [`Self::settle`], in the name of the user who has left the intent or the decision. So it
     /// does not commit another user's transaction with the same id. Only for nodes.
     #[doc(hidden)]
     pub async fn settle_as(&self, found: Unsettled, owner: Option<Arc<str>>) {
-        let Some(owner) = owner else { return self.settle(found).await };
         let mut coordinator = Coordinator::recover(found);
-        while let Step::Release(requests) = coordinator.next_step() {
-            let calls = requests.into_iter().map(|it| self.inner().recover_as(&owner, it));
-            for (number, result) in join_all(calls).await {
-                coordinator.on_response(number, result);
+        while let Step::Release(mut requests) = coordinator.next_step() {
+            for request in &mut requests {
+                if let RequestBody::Command(command) = &mut request.body {
+                    command.set_user(owner.clone());
+                }
             }
+            self.inner()
+                .exchange(&mut coordinator, requests, Instant::now() + SETTLE_TIMEOUT)
+                .await;
         }
     }
 

@@ -189,7 +189,7 @@ impl Inner {
 impl Client {
     /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a
     /// transaction that has not been applied yet is aborted. May be called repeatedly and by any
-    /// client of the same user, until the shard expires the idle session of the
+    /// client of the same user or of `root`, until the shard expires the idle session of the
     /// transaction's client.
     ///
     /// # Errors

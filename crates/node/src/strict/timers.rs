@@ -191,7 +191,7 @@ impl Timers {
         let length = Duration::from_millis(length_ms);
         let at = now.after(if injected_bug!(LeasesCutShort) { length / 4 } else { length });
         let old = self.before_reshape.remove(&due);
-        let old = old.filter(|old| old.at.is_none() || old.length == length);
+        let old = old.filter(|old| old.at.is_none() || (old.length == length && length_ms > 0));
         let at = old.map_or(Some(at), |old| old.at);
         self.order.extend(at.map(|at| (at, due.clone())));
         self.timers.insert(due, Timer { length, at });

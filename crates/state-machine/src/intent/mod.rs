@@ -137,19 +137,18 @@ impl ApplyBatch<'_> {
         }
         if let IntentOp::Outcome { txn, .. } = &op
             && let Some(refusal) = self.load_session_for_outcome(*txn)?
-            && (id.is_some() || !self.has_own_decision(*txn))
+            && (id.is_some() || self.decision(*txn, key).is_none())
         {
             return Ok(refusal);
         }
         let owner = self.kv.caller.clone();
         let ranges = self.intents.range_count();
         let done = match op {
-            // The caller may have prepared it, so it retries until a node has recovered the part.
-            IntentOp::Resolve { txn, .. }
-                if owner.is_some() && self.has_intent_without_owner(txn) =>
-            {
-                refuse(Code::Overloaded, "the transaction has no owner, so a node will finish it")
-            }
+            // The caller may need to know that the part is applied, so it retries until then.
+            IntentOp::Resolve { txn, .. } if self.must_wait_for_intent(txn) => refuse(
+                Code::Overloaded,
+                "the transaction is not this user's, so a node will finish it",
+            ),
             _ if self.ends_txn_of_other_user(&op) => {
                 refuse(Code::PermissionDenied, "the transaction belongs to another user")
             }
@@ -171,20 +170,14 @@ impl ApplyBatch<'_> {
                 None => refuse(Code::InvalidArgument, "a transaction's commit needs a command id"),
             },
             IntentOp::Resolve { txn, decision, time, .. } => Ok(self.resolve(txn, decision, time)?),
-            // After a merge, a user's session may have the id of another user's decision.
-            IntentOp::Outcome { txn, .. }
-                if owner.is_some()
-                    && self.intents.decision(txn, None).is_some()
-                    && !self.has_own_decision(txn) =>
-            {
-                refuse(Code::SessionExpired, "the transaction belongs to another user")
-            }
-            IntentOp::Outcome { txn, .. } => match id.filter(|id| TxnId::from(*id) == txn) {
-                Some(id) => return Ok(self.recorded_reply(id)),
-                None => Ok(IntentReply::Outcome(self.outcome(txn))),
+            IntentOp::Outcome { txn, key } => match id.filter(|id| TxnId::from(*id) == txn) {
+                Some(id) => return Ok(self.recorded_reply(id, &key)),
+                None => Ok(IntentReply::Outcome(self.outcome(txn, &key, false))),
             },
-            IntentOp::Forget { txn, .. } => {
-                self.intents.forget(txn, owner.as_deref(), &self.kv.scope, &mut self.kv.overlay);
+            IntentOp::Forget { txn, key } => {
+                if let Some(id) = self.decision(txn, &key).map(|it| it.id(txn)) {
+                    self.intents.forget(id, &self.kv.scope, &mut self.kv.overlay);
+                }
                 Ok(IntentReply::Forgotten)
             }
         };
@@ -200,22 +193,25 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// A recovery must learn of a commit even if a merge has given the session to another user.
-    fn has_own_decision(&self, txn: TxnId) -> bool {
-        let decision = self.decision(txn);
-        decision.is_some_and(|it| it.owner.is_none() || self.is_caller(it.owner.as_deref()))
-    }
-
-    fn decision(&self, txn: TxnId) -> Option<&Committed> {
-        self.intents.decision(txn, self.kv.caller.as_deref())
+    /// The decision of the transaction that the caller means. Users may have the same ids, and parts
+    /// of a transaction have no owner if users were enforced while it ran.
+    fn decision(&self, txn: TxnId, anchor: &Bytes) -> Option<&Committed> {
+        let own = self.intents.decisions_of(txn).find(|it| self.is_caller(it.owner.as_deref()));
+        own.or_else(|| {
+            let sees_all = self.kv.caller.is_none()
+                || (self.is_root() && self.may_be_of_other_user(txn.client));
+            let mut others = self.intents.decisions_of(txn);
+            others.find(|it| it.owner.is_none() || (sees_all && it.anchor.key == anchor))
+        })
     }
 
     fn is_caller(&self, owner: Option<&str>) -> bool {
         owner.map(OwnedOp::name_of) == self.kv.caller.as_deref().map(OwnedOp::name_of)
     }
 
-    fn has_intent_without_owner(&self, txn: TxnId) -> bool {
-        self.intents.intents().get(&txn).is_some_and(|it| it.owner.is_none())
+    fn must_wait_for_intent(&self, txn: TxnId) -> bool {
+        let owner = self.intents.intents().get(&txn).map(|it| it.owner.as_deref());
+        owner.is_some_and(|it| !self.is_caller(it) && (it.is_none() || self.is_root()))
     }
 
     /// Whether a user would remove the intent or the decision of anyone else. If it was
@@ -223,7 +219,7 @@ impl ApplyBatch<'_> {
     fn ends_txn_of_other_user(&self, op: &IntentOp) -> bool {
         let owner = match op {
             IntentOp::Resolve { txn, .. } => self.intents.intents().get(txn).map(|it| &it.owner),
-            IntentOp::Forget { txn, .. } => self.decision(*txn).map(|it| &it.owner),
+            IntentOp::Forget { txn, key } => self.decision(*txn, key).map(|it| &it.owner),
             _ => None,
         };
         self.kv.caller.is_some() && owner.is_some_and(|it| !self.is_caller(it.as_deref()))
@@ -248,22 +244,16 @@ impl ApplyBatch<'_> {
             self.load_session(request.client, BUCKET_CLIENTS_MAX)?
         {
             // This reply is stored, so it has to end the attempt.
-            return match failure.code {
-                // The coordinator then asks for the outcome, and gets the refusal itself.
-                Code::SessionExpired => refused(Code::AlreadyExists, &failure.message),
-                _ => refused(Code::Conflict, &failure.message),
-            };
+            return refused(Code::Conflict, &failure.message);
         }
-        let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
-        let next = &mut self.kv.state.forgotten_next;
-        if let Admission::Known(_) = self.sessions.admit(&request, clock, limits, next) {
+        if matches!(self.admit(&request), Admission::Known(_))
+            || self.adopt_abort(&request, &anchor.key)
+        {
             return refused(Code::AlreadyExists, "the transaction's id has an outcome already");
         }
         let reply = self.intent(IntentOp::Commit { anchor, intents, part, guards, after }, id)?;
         if let Reply::Intent(IntentReply::Committed { revision, succeeded: true, .. }) = reply {
-            let kept = Reply::CommittedOnce { revision, succeeded, attempt };
-            let next = &mut self.kv.state.forgotten_next;
-            self.sessions.keep(&request, &kept, &self.kv.limits, next);
+            self.keep_reply(&request, &Reply::CommittedOnce { revision, succeeded, attempt });
         }
         Ok(reply)
     }
@@ -420,10 +410,12 @@ impl ApplyBatch<'_> {
     }
 
     /// Returns the reply of transaction `id` if it was or may have been applied; else aborts it.
-    fn recorded_reply(&mut self, id: CommandId) -> Reply {
-        let decision = self.outcome(id.into());
-        let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
-        match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
+    fn recorded_reply(&mut self, id: CommandId, anchor: &Bytes) -> Reply {
+        if let Some(reply) = self.outcome_of_other_user(&id, anchor) {
+            return reply;
+        }
+        let decision = self.outcome(id.into(), anchor, id.checksum.is_none());
+        match self.admit(&id) {
             Admission::Known(Reply::Failed(failure) | Reply::FailedAt(failure, _))
                 if (failure.happened == Happened::No || decision.is_some())
                     && !matches!(Refusal::of(&failure), Some(Refusal::IdReused { .. })) =>
@@ -437,8 +429,8 @@ impl ApplyBatch<'_> {
 
     /// Returns the record of a committed transaction. Aborts any other by storing a refusal as the
     /// reply to its id, which a late commit then gets.
-    fn outcome(&mut self, txn: TxnId) -> Option<CommitRecord> {
-        if let Some(committed) = self.decision(txn) {
+    fn outcome(&mut self, txn: TxnId, anchor: &Bytes, is_by_ticket: bool) -> Option<CommitRecord> {
+        if let Some(committed) = self.decision(txn, anchor) {
             return Some(CommitRecord { intents: committed.intents.clone(), time: committed.time });
         }
         if injected_bug!(TombstoneMissing) {
@@ -446,14 +438,7 @@ impl ApplyBatch<'_> {
         }
         let TxnId { client, sequence } = txn;
         let id = CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None };
-        let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
-        let next = &mut self.kv.state.forgotten_next;
-        if let Admission::New = self.sessions.admit(&id, clock, limits, next) {
-            atoll_base::cov_mark!("a transaction was aborted before its commit came");
-            let text = "the transaction was aborted: its commit took too long";
-            let reply = Reply::Failed(Failure::new(Code::Conflict, text));
-            self.sessions.keep(&id, &reply, limits, next);
-        }
+        self.abort_txn(&id, is_by_ticket.then_some(anchor.as_ref()));
         None
     }
 }
@@ -494,16 +479,17 @@ impl StateMachine {
         intents.chain(decisions)
     }
 
-    /// The user who has left this intent or decision.
+    /// The user who has left this intent or decision, as the commands of its recovery name that user.
     #[must_use]
     pub fn owner_of_unsettled(&self, found: &Unsettled) -> Option<Arc<str>> {
-        match self.intents.intents().get(&found.txn) {
-            Some(it) if it.anchor == found.anchor && it.key == found.part.key => it.owner.clone(),
+        let owner = match self.intents.intents().get(&found.txn) {
+            Some(it) if it.anchor == found.anchor && it.key == found.part.key => &it.owner,
             _ => {
                 let mut decisions = self.intents.decisions_of(found.txn);
-                decisions.find(|it| it.anchor.key == found.anchor.key)?.owner.clone()
+                &decisions.find(|it| it.anchor.key == found.anchor.key)?.owner
             }
-        }
+        };
+        owner.as_deref().map(OwnedOp::user_of_recovery)
     }
 
     /// Whether an intent writes keys in `start..end`. Reads must then wait: the transaction may
@@ -540,7 +526,7 @@ impl StateMachine {
     /// Whether a transaction was committed here and may still have intents in other shards.
     #[must_use]
     pub fn has_decision(&self, txn: TxnId) -> bool {
-        self.intents.decision(txn, None).is_some()
+        self.intents.decisions_of(txn).next().is_some()
     }
 
     /// Whether a command would be refused with `conflict` now. Steps of transactions over several

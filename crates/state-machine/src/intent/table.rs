@@ -94,11 +94,6 @@ impl IntentTable {
         self.decisions.range((txn, None)..=(txn, Some(UserHash(u32::MAX)))).map(|(_, it)| it)
     }
 
-    /// The user's decision with this id, or else that of anyone.
-    pub(crate) fn decision(&self, txn: TxnId, user: Option<&str>) -> Option<&Committed> {
-        self.decisions.get(&(txn, user.map(UserHash::of))).or_else(|| self.decisions_of(txn).next())
-    }
-
     /// The number of range locks.
     pub(crate) fn range_count(&self) -> u64 {
         self.ranges.len() as u64
@@ -217,14 +212,7 @@ impl IntentTable {
     }
 
     /// Deletes a decision, if it is there.
-    pub(crate) fn forget(
-        &mut self,
-        txn: TxnId,
-        user: Option<&str>,
-        scope: &Scope,
-        overlay: &mut Overlay<'_>,
-    ) {
-        let Some(id) = self.decision(txn, user).map(|it| it.id(txn)) else { return };
+    pub(crate) fn forget(&mut self, id: DecisionId, scope: &Scope, overlay: &mut Overlay<'_>) {
         if let Some(committed) = self.decisions.remove(&id) {
             self.decision_usage.remove(committed.owner.as_ref(), 1);
             overlay.delete(Tree::Meta, scope.decision_key(id));
@@ -341,7 +329,7 @@ impl Intent {
 }
 
 impl Committed {
-    fn id(&self, txn: TxnId) -> DecisionId {
+    pub(super) fn id(&self, txn: TxnId) -> DecisionId {
         (txn, self.owner.as_deref().map(UserHash::of))
     }
 

@@ -1,12 +1,12 @@
 //! The sessions that don't fit into memory, which the engine keeps until they expire (SESSION-6).
 //!
 //! They are grouped into a fixed number of buckets, so a split or a merge handles a bounded number of
-//! records. A client's session is either in memory or in the archive.
+//! records. A client's sessions are either all in memory or all in the archive.
 
 use std::ops::Bound;
 use std::time::Duration;
 
-use atoll_api::{CommandId, Reply, TxnId};
+use atoll_api::{CommandId, Reply, TxnId, UserHash};
 use atoll_base::codec::DecodeError;
 use atoll_base::{ClientId, Code, Failure, Feature, Sequence, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree};
@@ -50,52 +50,49 @@ impl StateMachine {
         id: &CommandId,
         user: Option<&str>,
     ) -> Result<Option<Reply>, MachineError> {
-        let reply = |it: &Session| it.refusal_of(user, id.client).or_else(|| it.reply_to_retry(id));
-        if let Some(session) = self.sessions.get(id.client) {
-            return Ok(reply(session));
+        let user = user.map(UserHash::of);
+        if let Some(sessions) = self.sessions.get(id.client) {
+            return Ok(sessions.reply_to_retry(id, user));
         }
         let mut bucket = read_bucket(&self.scope, &Overlay::new(engine), bucket_of(id.client))?;
-        Ok(bucket.take(id.client).map_err(malformed(&self.scope))?.as_ref().and_then(reply))
+        Ok(bucket.take(id.client).map_err(malformed(&self.scope))?.reply_to_retry(id, user))
     }
 }
 
 impl ApplyBatch<'_> {
-    /// Prepares a client's session for a write. This must precede [`SessionTable::admit`]. Returns
-    /// the refusal if there is no room for the session, or if it is another user's.
+    /// Brings a client's sessions into memory, which must precede [`Self::admit`]. Returns the refusal
+    /// of a new client whose bucket has `clients_max` sessions, or its user's share of them.
     pub(crate) fn load_session(
         &mut self,
         client: ClientId,
         clients_max: usize,
     ) -> Result<Option<Reply>, MachineError> {
-        let refusal = self.fetch_session(client, clients_max)?;
-        if let Some(user) = self.kv.caller.as_deref().filter(|_| self.has_archive()) {
-            self.sessions.claim(client, user);
+        self.sessions.has_archive = self.has_archive();
+        if self.has_session(client) || self.sessions.has_forgotten((client, self.session_owner())) {
+            return Ok(None);
         }
-        Ok(refusal.or_else(|| self.refusal_of_other_user(client)))
+        self.fetch_session(client, clients_max)
     }
 
-    fn refusal_of_other_user(&self, client: ClientId) -> Option<Reply> {
-        let user = self.kv.caller.as_deref()?;
-        self.sessions.get(client)?.refusal_of(Some(user), client)
+    fn has_session(&self, client: ClientId) -> bool {
+        self.sessions
+            .get(client)
+            .is_some_and(|it| it.of_sender(self.session_owner()).next().is_some())
     }
 
-    /// Brings a client's session into memory. Returns the refusal of a new client whose bucket has
-    /// `clients_max` sessions, or its user's share of them.
     fn fetch_session(
         &mut self,
         client: ClientId,
         clients_max: usize,
     ) -> Result<Option<Reply>, MachineError> {
-        self.sessions.has_archive = self.has_archive();
-        if !self.has_archive() || self.sessions.knows(client) || injected_bug!(ArchiveNotRead) {
+        if !self.has_archive() || injected_bug!(ArchiveNotRead) {
             return Ok(None);
         }
         let bucket = self.unarchive(client)?;
-        if self.sessions.knows(client) {
+        if self.has_session(client) {
             return Ok(None);
         }
-        let session = Session::unclaimed(self.kv.caller.as_deref(), self.kv.state.clock);
-        let share = bucket.share(session.owner, clients_max as u64);
+        let share = bucket.share(self.session_owner(), clients_max as u64);
         // The total leaves out what a user has beyond a share, so it would never stop `root`.
         let uncounted = if self.kv.user.is_none() {
             share.of_user.saturating_sub(share_of(share.limit))
@@ -110,9 +107,6 @@ impl ApplyBatch<'_> {
             );
             return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
         }
-        if self.kv.caller.is_none() {
-            return Ok(None);
-        }
         if let Some(user) = &self.kv.user
             && let Err(Failure { message, .. }) = share.check(1, user, self.kv.scope.shard)
         {
@@ -120,7 +114,6 @@ impl ApplyBatch<'_> {
             let text = format!("{message}; use one client id for all writes of a process");
             return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
         }
-        self.sessions.add(client, session);
         Ok(None)
     }
 
@@ -130,21 +123,21 @@ impl ApplyBatch<'_> {
         &mut self,
         txn: TxnId,
     ) -> Result<Option<Reply>, MachineError> {
-        if self.has_archive() && self.sessions.has_forgotten(txn.client) {
-            let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(txn.client))?;
-            let archived = bucket.take(txn.client).map_err(malformed(&self.kv.scope))?;
-            let refusal =
-                archived.and_then(|it| it.refusal_of(self.kv.caller.as_deref(), txn.client));
-            if refusal.is_some() {
-                return Ok(refusal);
-            }
-            // A late commit must still be refused when the record that its client is forgotten has gone.
-            let mut session = Session::unclaimed(self.kv.caller.as_deref(), self.kv.state.clock);
-            session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
-            self.archive(txn.client, session)?;
+        self.sessions.has_archive = self.has_archive();
+        let (id, clock) = ((txn.client, self.session_owner()), self.kv.state.clock);
+        if !self.has_session(txn.client)
+            && let Some(refusal) = self.fetch_session(txn.client, 8 * BUCKET_CLIENTS_MAX)?
+        {
+            return Ok(Some(refusal));
         }
-        let refusal = self.fetch_session(txn.client, 8 * BUCKET_CLIENTS_MAX)?;
-        Ok(refusal.or_else(|| self.refusal_of_other_user(txn.client)))
+        if self.has_archive() && self.sessions.has_forgotten(id) {
+            // A late commit must still be refused when the record that its client is forgotten has gone.
+            self.sessions.change(id, |session| {
+                session.last_used = clock;
+                session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
+            });
+        }
+        Ok(None)
     }
 
     /// Moves the least recently used sessions to the archive, at the end of an entry.
@@ -155,15 +148,15 @@ impl ApplyBatch<'_> {
         }
         // A commit adds the sessions of its attempt and of its request.
         let count = ARCHIVED_PER_ENTRY + 2 * commands;
-        for (client, session) in self.sessions.take_excess(&self.kv.limits, count) {
+        for (client, sessions) in self.sessions.take_excess(&self.kv.limits, count) {
             atoll_base::cov_mark!("a session was archived");
-            let archived = self.archive(client, session).map(|()| true);
-            if !self.unless_lost(archived)? {
-                self.sessions.note_forgotten(
-                    client,
-                    &self.kv.limits,
-                    &mut self.kv.state.forgotten_next,
-                );
+            for session in sessions.0 {
+                let id = (client, session.owner);
+                let archived = self.archive(client, session).map(|()| true);
+                if !self.unless_lost(archived)? {
+                    let next = &mut self.kv.state.forgotten_next;
+                    self.sessions.note_forgotten(id, &self.kv.limits, next);
+                }
             }
         }
         Ok(())
@@ -193,7 +186,7 @@ impl ApplyBatch<'_> {
     pub(crate) fn absorb_sessions(
         &mut self,
         right: &Scope,
-        mut table: SessionTable,
+        table: SessionTable,
     ) -> Result<(), MachineError> {
         self.sessions.has_archive = self.has_archive();
         if self.has_archive() {
@@ -202,12 +195,6 @@ impl ApplyBatch<'_> {
                 let joined = Bucket::join(own, record).map_err(malformed(right))?;
                 self.kv.overlay.put(Tree::Meta, self.kv.scope.bucket_key(number), joined);
                 self.kv.overlay.delete(Tree::Meta, right.bucket_key(number));
-            }
-            // The record that a client is forgotten may not last as long as its other session must.
-            let own = self.sessions.take_forgotten_by(&table);
-            for (client, session) in table.take_forgotten_by(&self.sessions).into_iter().chain(own)
-            {
-                self.archive(client, session)?;
             }
         }
         self.sessions.absorb(table, &self.kv.limits, &mut self.kv.state.forgotten_next);
@@ -222,7 +209,7 @@ impl ApplyBatch<'_> {
         Ok(())
     }
 
-    fn has_archive(&self) -> bool {
+    pub(super) fn has_archive(&self) -> bool {
         self.kv.counters.rules.has(Feature::SessionArchive)
     }
 
@@ -247,9 +234,10 @@ impl ApplyBatch<'_> {
     /// Returns the sessions that stay in the client's bucket.
     fn unarchive(&mut self, client: ClientId) -> Result<Bucket, MachineError> {
         let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(client))?;
-        if let Some(session) = bucket.take(client).map_err(malformed(&self.kv.scope))? {
+        let sessions = bucket.take(client).map_err(malformed(&self.kv.scope))?;
+        if !sessions.0.is_empty() {
             atoll_base::cov_mark!("a session came back from the archive");
-            self.sessions.add(client, session);
+            self.sessions.add(client, sessions);
             self.write_bucket(bucket_of(client), &bucket);
         }
         Ok(bucket)
@@ -263,11 +251,11 @@ impl ApplyBatch<'_> {
         for (number, record) in buckets {
             let mut bucket = Bucket::decode(record.clone()).map_err(malformed(&self.kv.scope))?;
             let expired = bucket.expire(unused_since, self.kv.state.clock);
-            for client in expired.map_err(malformed(&self.kv.scope))? {
+            for id in expired.map_err(malformed(&self.kv.scope))? {
                 // After a burst of clients, more would only displace each other.
                 if count < self.kv.limits.clients_max {
                     let next = &mut self.kv.state.forgotten_next;
-                    self.sessions.note_forgotten(client, &self.kv.limits, next);
+                    self.sessions.note_forgotten(id, &self.kv.limits, next);
                 }
                 count += 1;
             }

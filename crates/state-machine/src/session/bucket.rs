@@ -7,7 +7,9 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ClientId, Timestamp};
 use bytes::Bytes;
 
+use super::client::ClientSessions;
 use super::replies::{Session, owner_in};
+use crate::keys::SessionId;
 use crate::shares::{Share, excess, share_of};
 
 const VERSION: u8 = 1;
@@ -55,11 +57,12 @@ impl Bucket {
         Share { what: "recent client ids of one hash bucket", of_user, of_all, limit }
     }
 
-    /// Removes the session of a client.
-    pub(super) fn take(&mut self, client: ClientId) -> Result<Option<Session>, DecodeError> {
-        let mut all = None::<Session>;
+    /// Removes the sessions of a client.
+    pub(super) fn take(&mut self, client: ClientId) -> Result<ClientSessions, DecodeError> {
+        let mut all = ClientSessions::default();
         for (_, record) in self.0.extract_if(.., |(it, _)| *it == client) {
-            all.get_or_insert_default().absorb(Session::decode(record)?);
+            let session = Session::decode(record)?;
+            all.get_or_add(session.owner).absorb(session);
         }
         Ok(all)
     }
@@ -70,7 +73,10 @@ impl Bucket {
         client: ClientId,
         mut session: Session,
     ) -> Result<(), DecodeError> {
-        session.absorb(self.take(client)?.unwrap_or_default());
+        let id = (client, session.owner);
+        for (_, record) in self.0.extract_if(.., |(it, record)| (*it, owner_in(record)) == id) {
+            session.absorb(Session::decode(record)?);
+        }
         session.shrink_to(SESSION_BYTES_MAX);
         self.0.push((client, session.encode().into()));
         let (mut bytes, bytes_max) = self.size_and_limit(session.owner);
@@ -119,13 +125,13 @@ impl Bucket {
         record.windows(id.len()).any(|it| it == id)
     }
 
-    /// Removes the sessions that were last used before `unused_since`, and returns their clients.
+    /// Removes the sessions that were last used before `unused_since`, and returns their ids.
     /// Those that a wrong clock has dated after `now` get that date.
     pub(super) fn expire(
         &mut self,
         unused_since: Timestamp,
         now: Timestamp,
-    ) -> Result<Vec<ClientId>, DecodeError> {
+    ) -> Result<Vec<SessionId>, DecodeError> {
         let mut expired = Vec::new();
         for (client, record) in std::mem::take(&mut self.0) {
             let mut session = Session::decode(record.clone())?;
@@ -138,15 +144,15 @@ impl Bucket {
                 self.0.push((client, record));
             }
         }
-        // A client that was in both shards of a merge expires with its later session.
-        let mut clients = Vec::new();
+        // A client with several sessions expires with the latest.
+        let mut ids = Vec::new();
         for (client, older) in expired {
             match self.0.iter().any(|(it, _)| *it == client) {
                 true => self.add(client, older)?,
-                false => clients.push(client),
+                false => ids.push((client, older.owner)),
             }
         }
-        Ok(clients)
+        Ok(ids)
     }
 
     /// `None` if it is empty.

@@ -23,14 +23,17 @@
 //! - **SESSION-6** From cluster format 6 on, only an idle session is dropped. One that does not fit
 //!   into memory moves to the `archive`, and a shard whose archive is full refuses new clients.
 //!   A user has a share of the archive, and its sessions cost other users no stored reply.
-//! - **SESSION-7** A session belongs to the first user who writes in it, in any role. Another
-//!   user is refused as a forgotten client is, and changes nothing in it. There is still one session
-//!   for each id, so no change of its user or owner lets a retry be applied again.
+//! - **SESSION-7** Each user has its own session for a client id, and changes no other. Commands
+//!   without a user have one too. A repeat may have gained or lost its user, so it is looked up in both.
+//! - **SESSION-8** A query by ticket aborts the transaction with that id, whoever sends it. Unless `root`
+//!   asks, another user's transaction must also have the ticket's key, for which the query has a permission.
 //!
 //! A batch writes one record per active client, not one per command.
 
+mod admission;
 mod archive;
 mod bucket;
+mod client;
 mod replies;
 mod table;
 

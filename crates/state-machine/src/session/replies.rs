@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use atoll_api::refusal::Refusal;
 use atoll_api::{CommandId, Reply, UserHash};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{ClientId, Code, Failure, Revision, Sequence, Timestamp};
+use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
 use crate::limits::MachineLimits;
@@ -13,17 +13,27 @@ use crate::limits::MachineLimits;
 const VERSION: u8 = 1;
 /// Since format 6.
 const VERSION_WITH_OWNER: u8 = 2;
-const VERSION_UNCLAIMED: u8 = 3;
+const VERSION_ONLY_QUERIES: u8 = 3;
 
 /// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
 const PLAIN_PUT: u8 = 1;
 /// Tags the checksum of a request, which precedes its reply; no reply has this tag.
 const CHECKSUM: u8 = 255;
+/// Tags a transaction that a user's ticket has aborted; no reply has this tag. Since format 6.
+const ABORTED: u8 = 254;
+/// The part of a ticket's key that is stored. It leaves the session small enough for the archive.
+const ANCHOR_BYTES_MAX: usize = 96;
+
+/// The reply to a commit that comes after its transaction was aborted.
+pub(super) fn aborted_reply() -> Reply {
+    let text = "the transaction was aborted: its commit took too long";
+    Reply::Failed(Failure::new(Code::Conflict, text))
+}
 
 /// The owner of an encoded session.
 pub(super) fn owner_in(record: &[u8]) -> Option<UserHash> {
-    let [VERSION_WITH_OWNER | VERSION_UNCLAIMED, rest @ ..] = record else { return None };
+    let [VERSION_WITH_OWNER | VERSION_ONLY_QUERIES, rest @ ..] = record else { return None };
     Some(UserHash(u32::from_le_bytes(*rest.first_chunk()?)))
 }
 
@@ -36,9 +46,15 @@ pub(super) enum Kept {
     Encoded(Bytes),
     /// Too large to store; the command was applied at this revision.
     Forgotten(Revision),
+    /// The transaction was aborted by a ticket whose key begins with these bytes (SESSION-8).
+    Aborted(Bytes),
 }
 
 impl Kept {
+    fn aborted(anchor: &[u8]) -> Self {
+        Self::Aborted(Bytes::copy_from_slice(anchor.get(..ANCHOR_BYTES_MAX).unwrap_or(anchor)))
+    }
+
     fn of(reply: &Reply, space: u64, limits: &MachineLimits) -> Self {
         if let Reply::Put { revision, previous: None } = reply {
             return Self::Put(*revision);
@@ -55,13 +71,14 @@ impl Kept {
 
     fn bytes(&self) -> u64 {
         match self {
-            Self::Encoded(bytes) => bytes.len() as u64,
+            Self::Encoded(bytes) | Self::Aborted(bytes) => bytes.len() as u64,
             Self::Put(_) | Self::Forgotten(_) => 0,
         }
     }
 
     fn is_refusal(&self) -> bool {
-        matches!(self, Self::Encoded(_)) && matches!(self.reply().without_place(), Reply::Failed(_))
+        matches!(self, Self::Encoded(_) | Self::Aborted(_))
+            && matches!(self.reply().without_place(), Reply::Failed(_))
     }
 
     fn reply(&self) -> Reply {
@@ -69,6 +86,7 @@ impl Kept {
             Self::Put(revision) => Reply::Put { revision: *revision, previous: None },
             Self::Encoded(bytes) => Reply::decode(&mut Reader::new(bytes.clone()))
                 .expect("a kept reply was encoded here or decoded when it was loaded"),
+            Self::Aborted(_) => aborted_reply(),
             Self::Forgotten(revision) => {
                 let message = format!("applied at revision {revision}, the reply is not kept");
                 Reply::Failed(Failure::new(Code::ReplyForgotten, message))
@@ -88,10 +106,9 @@ struct Request {
 /// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
-    /// The first user who has used it.
     pub(super) owner: Option<UserHash>,
-    /// The owner has only asked for outcomes. It counts against that share until a user writes.
-    pub(super) is_unclaimed: bool,
+    /// The owner has only asked for outcomes, so the id may be that of another user's client.
+    pub(super) has_only_queries: bool,
     /// Log time of its last command.
     pub(super) last_used: Timestamp,
     /// Replies below this sequence were acknowledged or evicted.
@@ -103,24 +120,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(user: Option<&str>, last_used: Timestamp) -> Self {
-        Self { owner: user.map(UserHash::of), last_used, ..Self::default() }
-    }
-
-    /// The session that `user` adds. It is open to other users until [`Self::claim`].
-    pub(super) fn unclaimed(user: Option<&str>, last_used: Timestamp) -> Self {
-        Self { is_unclaimed: user.is_some(), ..Self::new(user, last_used) }
-    }
-
-    /// Gives it to `user`, unless a user has written in it.
-    pub(super) fn claim(&mut self, user: &str) {
-        if self.writer().is_none() {
-            (self.owner, self.is_unclaimed) = (Some(UserHash::of(user)), false);
-        }
-    }
-
-    fn writer(&self) -> Option<UserHash> {
-        self.owner.filter(|_| !self.is_unclaimed)
+    pub(super) fn new(owner: Option<UserHash>) -> Self {
+        Self { owner, has_only_queries: owner.is_some(), ..Self::default() }
     }
 
     /// Bytes of its encoded replies, plus a fixed overhead for each.
@@ -160,14 +161,9 @@ impl Session {
         }
     }
 
-    /// The reply to all requests of `user`, if the session is another user's (SESSION-7).
-    pub(super) fn refusal_of(&self, user: Option<&str>, client: ClientId) -> Option<Reply> {
-        if self.writer()? == UserHash::of(user?) {
-            return None;
-        }
-        // The request may be the retry of one that was applied before the session had this owner.
-        let message = format!("client id {client} belongs to another user: choose a new one");
-        Some(Reply::Failed(Failure::new(Code::SessionExpired, message)))
+    /// Whether a ticket with this key has aborted the request.
+    pub(super) fn has_aborted(&self, sequence: Sequence, anchor: &[u8]) -> bool {
+        self.place(sequence).is_ok_and(|at| self.replies[at].kept == Kept::aborted(anchor))
     }
 
     /// The reply to the request with this id, if the id was or may have been used (SESSION-5).
@@ -191,9 +187,19 @@ impl Session {
 
     /// Stores the reply to a request, whose id must be new.
     pub(super) fn keep(&mut self, id: &CommandId, reply: &Reply, limits: &MachineLimits) {
-        let CommandId { sequence, checksum, .. } = *id;
         let space = limits.replies_bytes_per_client_max.saturating_sub(self.bytes);
-        let kept = Kept::of(reply, space, limits);
+        self.insert(id, Kept::of(reply, space, limits), limits);
+        self.has_only_queries = false;
+    }
+
+    /// Refuses a transaction, whose id must be new. `anchor` is the key of the ticket that asks for it.
+    pub(super) fn abort(&mut self, id: &CommandId, anchor: Option<&[u8]>, limits: &MachineLimits) {
+        let kept = anchor.filter(|_| self.owner.is_some()).map(Kept::aborted);
+        self.insert(id, kept.unwrap_or_else(|| Kept::of(&aborted_reply(), 0, limits)), limits);
+    }
+
+    fn insert(&mut self, id: &CommandId, kept: Kept, limits: &MachineLimits) {
+        let CommandId { sequence, checksum, .. } = *id;
         self.bytes += kept.bytes();
         let place = self.place(sequence);
         assert!(place.is_err(), "sequence {sequence} is kept already");
@@ -208,13 +214,7 @@ impl Session {
     /// Adds the same client's session of another shard. A result replaces a refusal.
     pub(super) fn absorb(&mut self, mut other: Self) {
         self.last_used = self.last_used.max(other.last_used);
-        let writer = self.writer().or(other.writer());
-        self.owner = writer.or(self.owner).or(other.owner);
-        self.is_unclaimed = self.owner != writer;
-        if other.writer().is_some() && other.owner != self.owner {
-            // The owner must not take another user's replies for its own (SESSION-7).
-            other.shrink_to(0);
-        }
+        self.has_only_queries &= other.has_only_queries;
         self.acknowledge(other.floor);
         other.acknowledge(self.floor);
         for request in other.replies {
@@ -230,7 +230,7 @@ impl Session {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(16 + 6 * self.replies.len() + self.bytes as usize);
         match self.owner {
-            Some(owner) if self.is_unclaimed => w.u8(VERSION_UNCLAIMED).u32_fixed(owner.0),
+            Some(owner) if self.has_only_queries => w.u8(VERSION_ONLY_QUERIES).u32_fixed(owner.0),
             Some(owner) => w.u8(VERSION_WITH_OWNER).u32_fixed(owner.0),
             None => w.u8(VERSION),
         };
@@ -245,6 +245,7 @@ impl Session {
             match kept {
                 Kept::Put(revision) => w.u8(PLAIN_PUT).varint(revision.0),
                 Kept::Encoded(bytes) => w.raw(bytes),
+                Kept::Aborted(anchor) => w.u8(ABORTED).bytes(anchor),
                 Kept::Forgotten(revision) => w.u8(FORGOTTEN).varint(revision.0),
             };
         }
@@ -254,15 +255,17 @@ impl Session {
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let version = r.u8("session version")?;
-        let is_unclaimed = version == VERSION_UNCLAIMED;
+        let has_only_queries = version == VERSION_ONLY_QUERIES;
         let owner = match version {
             VERSION => None,
-            VERSION_WITH_OWNER | VERSION_UNCLAIMED => Some(UserHash(r.u32_fixed("session owner")?)),
+            VERSION_WITH_OWNER | VERSION_ONLY_QUERIES => {
+                Some(UserHash(r.u32_fixed("session owner")?))
+            }
             other => return Err(unknown("session version", other)),
         };
         let last_used = Timestamp(r.varint("session last used")?);
         let floor = Sequence(r.varint("session floor")?);
-        let mut session = Self { owner, is_unclaimed, last_used, floor, ..Self::default() };
+        let mut session = Self { owner, has_only_queries, last_used, floor, ..Self::default() };
         let mut before = floor.0;
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;
@@ -292,6 +295,10 @@ fn decode_kept(r: &mut Reader) -> Result<Kept, DecodeError> {
             *r = ahead;
             Ok(Kept::Forgotten(Revision(r.varint("kept revision")?)))
         }
+        ABORTED => {
+            *r = ahead;
+            Ok(Kept::aborted(&r.bytes("key of a ticket")?))
+        }
         PLAIN_PUT => {
             *r = ahead;
             Ok(Kept::Put(Revision(r.varint("kept revision")?)))
@@ -319,8 +326,11 @@ mod tests {
 
     #[test]
     fn owner_follows_the_version() {
-        let session = Session::new(Some("a"), Timestamp(9));
-        let bytes = b"\x02\x30\x43\xd0\xc1\x09\x00";
+        let mut session = Session::new(Some(UserHash::of("a")));
+        let kept = Kept::aborted(b"k");
+        session.bytes = kept.bytes();
+        session.replies.push_back(Request { sequence: Sequence(2), checksum: None, kept });
+        let bytes = b"\x03\x30\x43\xd0\xc1\x00\x00\x02\xfe\x01k";
         assert_eq!(session.encode(), bytes);
         assert_eq!(owner_in(bytes), session.owner);
         assert_eq!(Session::decode(Bytes::from_static(bytes)), Ok(session));

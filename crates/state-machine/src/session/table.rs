@@ -1,16 +1,17 @@
 //! All sessions of a shard.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use atoll_api::{CommandId, Reply};
+use atoll_api::{CommandId, Reply, UserHash};
 use atoll_base::codec::{DecodeError, Reader};
 use atoll_base::{ClientId, Code, Failure, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::bucket::SESSION_BYTES_MAX;
+use super::client::{ClientSessions, may_be_same_sender};
 use super::replies::Session;
-use crate::keys::{self, Scope};
+use crate::keys::{self, Scope, SessionId};
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
 
@@ -25,14 +26,14 @@ pub(crate) enum Admission {
 /// The in-memory sessions of a shard, flushed to the engine with each batch.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct SessionTable {
-    clients: BTreeMap<ClientId, Session>,
-    /// Clients whose session changed or was dropped since the last flush.
-    dirty: Vec<ClientId>,
-    forgotten: BTreeMap<ClientId, u64>,
+    clients: BTreeMap<ClientId, ClientSessions>,
+    /// The sessions that changed or were dropped since the last flush.
+    dirty: Vec<SessionId>,
+    forgotten: BTreeSet<SessionId>,
     /// Oldest first.
-    forgotten_order: VecDeque<(u64, ClientId)>,
+    forgotten_order: VecDeque<(u64, SessionId)>,
     /// Forgotten clients added and removed since the last flush, in order.
-    forgotten_changes: Vec<(u64, Option<ClientId>)>,
+    forgotten_changes: Vec<(u64, Option<SessionId>)>,
     /// The total size of all sessions.
     cost: u64,
     /// It evicts nothing by itself, and is over its limits until [`Self::take_excess`].
@@ -47,10 +48,10 @@ impl SessionTable {
     }
 
     pub(crate) fn oldest_use(&self) -> Option<Timestamp> {
-        self.clients.values().map(|session| session.last_used).min()
+        self.clients.values().map(ClientSessions::last_used).min()
     }
 
-    /// Loads a record from the engine.
+    /// Loads a record from the engine. Records must come in the order of their keys.
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "session key", offset: 0, needed: 1 };
         let number = keys::parse_number_key(key).ok_or(malformed.clone())?;
@@ -58,12 +59,14 @@ impl SessionTable {
             Some(&keys::SESSION) => {
                 let session = Session::decode(value)?;
                 self.cost += session.cost();
-                self.clients.insert(ClientId(number), session);
+                self.clients.entry(ClientId(number)).or_default().0.push(session);
             }
             Some(&keys::FORGOTTEN) => {
-                let client = ClientId(Reader::new(value).u64_fixed("forgotten client")?);
-                self.forgotten.insert(client, number);
-                self.forgotten_order.push_back((number, client));
+                let owner = value.get(8..).and_then(<[u8]>::first_chunk);
+                let owner = owner.map(|it| UserHash(u32::from_be_bytes(*it)));
+                let id = (ClientId(Reader::new(value).u64_fixed("forgotten client")?), owner);
+                self.forgotten.insert(id);
+                self.forgotten_order.push_back((number, id));
             }
             _ => return Err(malformed),
         }
@@ -71,54 +74,65 @@ impl SessionTable {
     }
 
     /// Checks whether command `id` is a retry. Creates the session of a new client.
-    pub(crate) fn admit(
+    pub(super) fn admit(
         &mut self,
         id: &CommandId,
+        user: Option<UserHash>,
         clock: Timestamp,
         limits: &MachineLimits,
         forgotten_next: &mut u64,
     ) -> Admission {
-        if !self.clients.contains_key(&id.client) {
-            if self.forgotten.contains_key(&id.client) {
-                atoll_base::cov_mark!("a forgotten client came back");
-                let message = format!("session of client {} has expired", id.client);
-                return Admission::Known(Reply::Failed(Failure::new(
-                    Code::SessionExpired,
-                    message,
-                )));
-            }
-            if !self.has_archive && self.clients.len() as u64 >= limits.clients_max.max(1) {
-                let count = (limits.clients_max / 16).max(1);
-                self.forget_oldest(count, None, limits, forgotten_next);
-            }
+        if self.has_forgotten((id.client, user)) {
+            atoll_base::cov_mark!("a forgotten client came back");
+            let message = format!("session of client {} has expired", id.client);
+            return Admission::Known(Reply::Failed(Failure::new(Code::SessionExpired, message)));
         }
-        let session = self.clients.entry(id.client).or_default();
-        if !session.is_dirty {
-            session.is_dirty = true;
-            self.dirty.push(id.client);
+        let is_full = !self.has_archive && self.clients.len() as u64 >= limits.clients_max.max(1);
+        if is_full && !self.clients.contains_key(&id.client) {
+            let count = (limits.clients_max / 16).max(1);
+            self.forget_oldest(count, None, limits, forgotten_next);
         }
-        let cost = session.cost();
-        session.last_used = clock;
-        session.acknowledge(id.first_unacknowledged);
-        self.cost = self.cost - cost + session.cost();
-        session.reply_to_retry(id).map_or(Admission::New, Admission::Known)
+        let sessions = self.change((id.client, user), |session| {
+            session.last_used = clock;
+            session.acknowledge(id.first_unacknowledged);
+        });
+        sessions.reply_to_retry(id, user).map_or(Admission::New, Admission::Known)
     }
 
-    /// Keeps the reply to a command that was admitted as new.
-    pub(crate) fn keep(
+    /// Changes a session, which may be new. Returns all sessions of its client.
+    pub(super) fn change(
         &mut self,
-        id: &CommandId,
-        reply: &Reply,
+        id: SessionId,
+        change: impl FnOnce(&mut Session),
+    ) -> &ClientSessions {
+        let sessions = self.clients.entry(id.0).or_default();
+        let session = sessions.get_or_add(id.1);
+        if !std::mem::replace(&mut session.is_dirty, true) {
+            self.dirty.push(id);
+        }
+        self.cost -= session.cost();
+        change(session);
+        self.cost += session.cost();
+        sessions
+    }
+
+    /// Lets `keep` store the reply to a command that was admitted as new.
+    pub(super) fn keep(
+        &mut self,
+        (client, user): SessionId,
+        keep: impl FnOnce(&mut Session),
         limits: &MachineLimits,
         forgotten_next: &mut u64,
     ) {
         // A command that expires sessions may have expired its own; retries are then refused.
-        let Some(session) = self.clients.get_mut(&id.client) else { return };
-        let cost = session.cost();
-        session.keep(id, reply, limits);
-        self.cost = self.cost - cost + session.cost();
+        let Some(session) = self.clients.get_mut(&client).and_then(|it| it.get_mut(user)) else {
+            return;
+        };
+        self.cost -= session.cost();
+        keep(session);
+        self.cost += session.cost();
         while !self.has_archive && self.cost > limits.replies_bytes_max && self.clients.len() > 1 {
-            self.forget_oldest(1, Some(id.client), limits, forgotten_next);
+            self.forget_oldest(1, Some(client), limits, forgotten_next);
         }
     }
 
@@ -129,7 +143,7 @@ impl SessionTable {
         limits: &MachineLimits,
         forgotten_next: &mut u64,
     ) -> u64 {
-        let silent = self.clients.iter().filter(|(_, s)| s.last_used < unused_since);
+        let silent = self.clients.iter().filter(|(_, s)| s.last_used() < unused_since);
         let silent: Vec<ClientId> = silent.map(|(client, _)| *client).collect();
         for client in &silent {
             self.forget(*client, limits, forgotten_next);
@@ -140,11 +154,10 @@ impl SessionTable {
     /// Dates the sessions back that were last used after `now`. They would otherwise never expire, and
     /// displace those in use.
     pub(crate) fn correct_time(&mut self, now: Timestamp) {
-        for (client, session) in self.clients.iter_mut().filter(|(_, it)| it.last_used > now) {
-            session.last_used = now;
-            if !std::mem::replace(&mut session.is_dirty, true) {
-                self.dirty.push(*client);
-            }
+        let ahead = self.sessions().filter(|(_, it)| it.last_used > now);
+        let ahead: Vec<_> = ahead.map(|(id, _)| id).collect();
+        for id in ahead {
+            self.change(id, |session| session.last_used = now);
         }
     }
 
@@ -163,18 +176,15 @@ impl SessionTable {
 
     fn oldest_first(&self) -> impl Iterator<Item = ClientId> + use<> {
         let mut by_use: Vec<_> =
-            self.clients.iter().map(|(client, s)| (s.last_used, *client)).collect();
+            self.clients.iter().map(|(client, s)| (s.last_used(), *client)).collect();
         by_use.sort_unstable();
         by_use.into_iter().map(|(_, client)| client)
     }
 
-    /// Whether it has the client's session, or has forgotten it.
-    pub(super) fn knows(&self, client: ClientId) -> bool {
-        self.clients.contains_key(&client) || self.has_forgotten(client)
-    }
-
-    pub(super) fn has_forgotten(&self, client: ClientId) -> bool {
-        self.forgotten.contains_key(&client)
+    /// Whether it has dropped a session in which a command of this client and user may have been applied.
+    pub(super) fn has_forgotten(&self, (client, user): SessionId) -> bool {
+        let of_client = self.forgotten.range((client, None)..).take_while(|it| it.0 == client);
+        of_client.map(|it| it.1).any(|owner| may_be_same_sender(owner, user))
     }
 
     pub(super) fn clients(&self) -> Vec<ClientId> {
@@ -195,7 +205,7 @@ impl SessionTable {
         &mut self,
         limits: &MachineLimits,
         count: usize,
-    ) -> Vec<(ClientId, Session)> {
+    ) -> Vec<(ClientId, ClientSessions)> {
         if !self.exceeds(limits, |limit| limit) {
             return Vec::new();
         }
@@ -210,65 +220,48 @@ impl SessionTable {
         oldest.collect()
     }
 
-    /// Removes the sessions of the clients that another table has forgotten.
-    pub(super) fn take_forgotten_by(&mut self, other: &Self) -> Vec<(ClientId, Session)> {
-        other.forgotten.keys().filter_map(|client| self.remove(*client)).collect()
-    }
-
-    /// Adds a session, or combines it with the one that the client has here.
-    pub(super) fn add(&mut self, client: ClientId, other: Session) {
-        let session = self.clients.entry(client).or_default();
-        let cost = session.cost();
-        session.absorb(other);
-        self.cost = self.cost - cost + session.cost();
-        if !std::mem::replace(&mut session.is_dirty, true) {
-            self.dirty.push(client);
+    /// Adds sessions, or combines them with those that the client has here.
+    pub(super) fn add(&mut self, client: ClientId, sessions: ClientSessions) {
+        for other in sessions.0 {
+            self.change((client, other.owner), |session| session.absorb(other));
         }
     }
 
-    fn remove(&mut self, client: ClientId) -> Option<(ClientId, Session)> {
-        let session = self.clients.remove(&client)?;
-        self.cost -= session.cost();
-        if !session.is_dirty {
-            self.dirty.push(client);
-        }
-        Some((client, session))
+    fn remove(&mut self, client: ClientId) -> Option<(ClientId, ClientSessions)> {
+        let sessions = self.clients.remove(&client)?;
+        self.cost -= sessions.cost();
+        self.dirty.extend(sessions.0.iter().filter(|it| !it.is_dirty).map(|it| (client, it.owner)));
+        Some((client, sessions))
     }
 
-    /// Drops a session and records its client as forgotten (SESSION-3).
+    /// Drops a client's sessions and records them as forgotten (SESSION-3).
     fn forget(&mut self, client: ClientId, limits: &MachineLimits, next: &mut u64) {
-        if self.remove(client).is_some() {
-            self.note_forgotten(client, limits, next);
+        for session in self.remove(client).into_iter().flat_map(|(_, it)| it.0) {
+            self.note_forgotten((client, session.owner), limits, next);
         }
     }
 
-    pub(super) fn note_forgotten(
-        &mut self,
-        client: ClientId,
-        limits: &MachineLimits,
-        next: &mut u64,
-    ) {
-        if self.knows(client) {
+    pub(super) fn note_forgotten(&mut self, id: SessionId, limits: &MachineLimits, next: &mut u64) {
+        if !self.forgotten.insert(id) {
             return;
         }
         atoll_base::cov_mark!("a session was forgotten");
         let number = *next;
         *next += 1;
-        self.forgotten.insert(client, number);
-        self.forgotten_order.push_back((number, client));
-        self.forgotten_changes.push((number, Some(client)));
+        self.forgotten_order.push_back((number, id));
+        self.forgotten_changes.push((number, Some(id)));
         while self.forgotten_order.len() as u64 > limits.forgotten_clients_max {
-            let Some((number, client)) = self.forgotten_order.pop_front() else { break };
-            self.forgotten.remove(&client);
+            let Some((number, id)) = self.forgotten_order.pop_front() else { break };
+            self.forgotten.remove(&id);
             self.forgotten_changes.push((number, None));
         }
     }
 
     /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
-        for client in std::mem::take(&mut self.dirty) {
-            let key = scope.session_key(client);
-            match self.clients.get_mut(&client) {
+        for (client, owner) in std::mem::take(&mut self.dirty) {
+            let key = scope.session_key((client, owner));
+            match self.clients.get_mut(&client).and_then(|it| it.get_mut(owner)) {
                 Some(session) => {
                     session.is_dirty = false;
                     overlay.put(Tree::Meta, key, session.encode());
@@ -276,34 +269,34 @@ impl SessionTable {
                 None => overlay.delete(Tree::Meta, key),
             }
         }
-        for (number, client) in std::mem::take(&mut self.forgotten_changes) {
-            let record = client.map(|client| client.0.to_le_bytes().to_vec());
-            overlay.set(Tree::Meta, scope.forgotten_key(number), record);
+        for (number, id) in std::mem::take(&mut self.forgotten_changes) {
+            overlay.set(Tree::Meta, scope.forgotten_key(number), id.map(forgotten_record));
         }
     }
 
     /// Copies all records to another shard.
     pub(crate) fn copy_to(&self, scope: &Scope, overlay: &mut Overlay<'_>) {
-        for (client, session) in &self.clients {
-            overlay.put(Tree::Meta, scope.session_key(*client), session.encode());
+        for (id, record) in self.records() {
+            overlay.put(Tree::Meta, scope.session_key(id), record);
         }
-        for (number, client) in &self.forgotten_order {
-            let key = scope.forgotten_key(*number);
-            overlay.put(Tree::Meta, key, client.0.to_le_bytes().to_vec());
+        for (number, id) in &self.forgotten_order {
+            overlay.put(Tree::Meta, scope.forgotten_key(*number), forgotten_record(*id));
         }
     }
 
-    /// Adds the sessions of another shard. A client forgotten in either shard stays forgotten.
-    pub(crate) fn absorb(&mut self, mut other: Self, limits: &MachineLimits, next: &mut u64) {
-        other.clients.retain(|client, _| !self.forgotten.contains_key(client));
+    /// Adds the sessions of another shard. A client forgotten in either shard stays forgotten. That
+    /// record may go before the client's other session expires, so a shard with an archive keeps both.
+    pub(crate) fn absorb(&mut self, other: Self, limits: &MachineLimits, next: &mut u64) {
         for (client, theirs) in other.clients {
-            self.add(client, theirs);
-        }
-        for (_, client) in other.forgotten_order {
-            if !self.forgotten.contains_key(&client) {
-                self.clients.entry(client).or_default();
-                self.forget(client, limits, next);
+            if self.has_archive || !self.has_forgotten((client, None)) {
+                self.add(client, theirs);
             }
+        }
+        for (_, id) in other.forgotten_order {
+            if !self.has_archive {
+                self.remove(id.0);
+            }
+            self.note_forgotten(id, limits, next);
         }
         if !self.has_archive {
             let excess = (self.clients.len() as u64).saturating_sub(limits.clients_max);
@@ -311,21 +304,24 @@ impl SessionTable {
         }
     }
 
-    pub(super) fn get(&self, client: ClientId) -> Option<&Session> {
+    pub(super) fn get(&self, client: ClientId) -> Option<&ClientSessions> {
         self.clients.get(&client)
     }
 
-    /// Gives a session that has no owner to `user`. [`Self::admit`] must follow, which saves it.
-    pub(super) fn claim(&mut self, client: ClientId, user: &str) {
-        if let Some(session) = self.clients.get_mut(&client) {
-            session.claim(user);
-        }
+    fn sessions(&self) -> impl Iterator<Item = (SessionId, &Session)> {
+        self.clients
+            .iter()
+            .flat_map(|(client, all)| all.0.iter().map(|it| ((*client, it.owner), it)))
     }
 
-    /// The records that the engine should hold, for checks.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (ClientId, Vec<u8>)> {
-        self.clients.iter().map(|(client, session)| (*client, session.encode()))
+    /// The records that the engine should hold.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (SessionId, Vec<u8>)> {
+        self.sessions().map(|(id, session)| (id, session.encode()))
     }
+}
+
+fn forgotten_record((client, owner): SessionId) -> Vec<u8> {
+    keys::with_owner(client.0.to_le_bytes().to_vec(), owner)
 }
 
 #[cfg(test)]

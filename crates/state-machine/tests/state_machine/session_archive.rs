@@ -2,8 +2,8 @@
 
 use atoll_api::increment::Increment;
 use atoll_api::{
-    Command, CommandId, CommitOnceOp, Decision, HistoryOp, IntentOp, Op, PartKey, PutOp, Reply,
-    TxnOp, TxnStep,
+    Command, CommandId, CommitOnceOp, Decision, HistoryOp, IntentOp, IntentReply, Op, OwnedOp,
+    PartKey, PutOp, Reply, TxnOp, TxnStep,
 };
 use atoll_base::{Code, Epoch, KeyspaceId, Rng, Timestamp};
 use atoll_state_machine::MachineLimits;
@@ -319,19 +319,19 @@ fn other_user_changes_nothing_in_a_session_wherever_it_is() {
         let reply = shard.run(NOW, by("owner", first.clone()));
         add_clients(&mut shard, 10..10 + clients, "n");
         let mut shard = moved(shard);
-        let revision = shard.state_machine.revision();
         let stored =
             shard.state_machine.stored_reply(&shard.engine, &first.id.unwrap(), Some("other"));
-        assert_eq!(code(&stored.unwrap().unwrap()), Some(Code::SessionExpired));
-        for (command, refusal) in [
-            (first.clone(), Code::SessionExpired),
-            (identified(1, 900, 900, increment("n")), Code::SessionExpired),
-            (Command::anonymous(outcome.clone()), Code::SessionExpired),
-            (commit_once(2, next.id.unwrap()), Code::AlreadyExists),
+        assert_eq!(stored.unwrap(), None);
+        for command in [
+            first.clone(),
+            Command::anonymous(outcome.clone()),
+            commit_once(2, next.id.unwrap()),
+            identified(1, 900, 900, increment("n")),
         ] {
-            assert_eq!(code(&shard.run(NOW, by("other", command))), Some(refusal));
+            assert_ne!(shard.run(NOW, by("other", command)), reply);
         }
-        assert_eq!(shard.state_machine.revision(), revision);
+        add_clients(&mut shard, 50..50 + clients, "n");
+        shard = shard.reloaded();
         assert_eq!(shard.run(NOW, by("owner", first.clone())), reply);
         assert_eq!(code(&shard.run(NOW, by("owner", next.clone()))), None);
         shard.check();
@@ -344,11 +344,13 @@ fn repeat_gets_its_reply_after_an_upgrade_and_changes_of_role() {
     let write = put(1, 1, "a");
     let reply = shard.run(NOW, write.clone());
     shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
-    for repeat in [by("owner", write.clone()), write.clone(), by("owner", write.clone())] {
+    for repeat in [by("owner", write.clone()), write.clone(), as_root("owner", write.clone())] {
         assert_eq!(shard.run(NOW, repeat), reply);
         shard.reopen();
-        assert_eq!(code(&shard.run(NOW, by("other", write.clone()))), Some(Code::SessionExpired));
+        shard.run(NOW, by("other", identified(1, 900, 900, increment("n"))));
     }
+    let reply = shard.run(NOW, by("owner", put(2, 1, "a")));
+    assert_eq!(shard.run(NOW, put(2, 1, "a")), reply, "users are no longer enforced");
 }
 
 #[test]
@@ -356,14 +358,14 @@ fn merge_of_two_users_with_one_id_neither_repeats_nor_swaps_a_write() {
     for clients in [0, 20] {
         let mut left = new();
         let mut right = left.split(NOW, &"m".into(), Epoch(2));
-        left.run(NOW, by("first", put(1, 1, "a")));
-        right.run(NOW, by("second", put(1, 2, "z")));
+        let writes =
+            [by("first", put(1, 1, "a")), by("second", identified(1, 1, 1, increment("z")))];
+        let replies = [left.run(NOW, writes[0].clone()), right.run(NOW, writes[1].clone())];
         add_clients(&mut left, 10..10 + clients, "a");
         add_clients(&mut right, 10..10 + clients, "z");
         left.merge(NOW, right, Epoch(3));
-        for command in [by("first", put(1, 2, "a")), by("second", put(1, 2, "z")), put(1, 2, "z")] {
-            assert_eq!(code(&left.run(NOW, command)), Some(Code::SessionExpired));
-        }
+        assert_eq!(writes.map(|it| left.run(NOW, it)), replies);
+        left.check();
     }
 }
 
@@ -379,7 +381,10 @@ fn other_user_removes_no_intent_or_decision() {
     shard.run(NOW, step("owner", prepare));
     shard.run(NOW, by("owner", commit));
     for found in shard.state_machine.unsettled() {
-        assert_eq!(shard.state_machine.owner_of_unsettled(&found).as_deref(), Some("owner"));
+        assert_eq!(
+            shard.state_machine.owner_of_unsettled(&found),
+            Some(OwnedOp::user_of_recovery("owner"))
+        );
     }
     for (user, stays) in [("other", true), ("owner", false)] {
         let decision = Decision::Commit;
@@ -392,17 +397,101 @@ fn other_user_removes_no_intent_or_decision() {
 }
 
 #[test]
-fn query_of_another_user_takes_no_session() {
-    for clients in [0, 20] {
+fn user_who_came_first_with_an_id_gets_no_request_refused() {
+    for has_expired in [false, true] {
         let mut shard = new();
-        let query = IntentOp::Outcome { txn: put(1, 1, "n").id.unwrap().into(), key: "n".into() };
-        shard.run(NOW, by("other", Command::anonymous(Op::Intent(query))));
-        add_clients(&mut shard, 10..10 + clients, "n");
+        shard.run(NOW, by("other", identified(1, 900, 900, increment("n"))));
+        expire(&mut shard, NOW + u64::from(has_expired));
         shard.reopen();
-        assert_eq!(code(&shard.run(NOW, by("owner", put(1, 2, "n")))), None);
-        assert_eq!(code(&shard.run(NOW, by("other", put(1, 3, "n")))), Some(Code::SessionExpired));
+        assert_eq!(code(&shard.run(NOW + 1, by("owner", put(1, 1, "a")))), None);
+        let later = shard.run(NOW + 1, by("other", put(1, 901, "a")));
+        assert_eq!(code(&later), has_expired.then_some(Code::SessionExpired));
         shard.check();
     }
+}
+
+/// The query by the ticket of the first request of a client.
+fn query(client: u64, key: &'static str) -> Command {
+    let txn = put(client, 1, key).id.expect("it has an id").into();
+    identified(client, 1, 1, Op::Intent(IntentOp::Outcome { txn, key: key.into() }))
+}
+
+const ABORTED: Reply = Reply::Intent(IntentReply::Outcome(None));
+
+#[test]
+fn ticket_of_another_user_aborts_only_a_transaction_on_its_key() {
+    let single = identified(1, 1, 1, Op::Txn(increment_in_txn("n")));
+    for commit in [commit_once(2, single.id.unwrap()), single] {
+        for (key, clients) in [("n", 0), ("n", 20), ("a", 0), ("a", 20)] {
+            let mut shard = new();
+            assert_eq!(shard.run(NOW, by("other", query(1, key))), ABORTED);
+            add_clients(&mut shard, 10..10 + clients, "z");
+            shard.reopen();
+            assert_eq!(code(&shard.run(NOW, by("owner", commit.clone()))).is_some(), key == "n");
+            assert_eq!(shard.run(NOW, by("owner", query(1, "n"))) == ABORTED, key == "n");
+            shard.check();
+        }
+    }
+}
+
+#[test]
+fn only_root_learns_the_reply_to_the_ticket_of_another_user() {
+    let mut shard = new();
+    let reply = shard.run(NOW, by("owner", identified(1, 1, 1, Op::Txn(increment_in_txn("n")))));
+    for _ in 0..2 {
+        assert_eq!(shard.run(NOW, as_root("root", query(1, "n"))), reply);
+        assert_eq!(code(&shard.run(NOW, by("other", query(1, "n")))), Some(Code::SessionExpired));
+        // A client confirms a commit with this command.
+        shard.run(NOW, as_root("root", Command::anonymous(query(1, "n").op)));
+    }
+    expire(&mut shard, NOW + 1);
+    let late = shard.run(NOW + 1, as_root("admin", query(1, "n")));
+    assert_eq!(code(&late), Some(Code::SessionExpired));
+}
+
+#[test]
+fn recovery_follows_no_decision_of_another_user_or_key() {
+    let mut shard = new();
+    let [prepare, commit, _] = steps_of_txn();
+    shard.run(NOW, as_root("root", prepare));
+    shard.run(NOW, by("other", commit));
+    let found = shard.state_machine.unsettled().next().unwrap();
+    let owner = shard.state_machine.owner_of_unsettled(&found).unwrap();
+    let outcome = |key| Command::anonymous(query(1, key).op);
+    assert_eq!(shard.run(NOW, by(&owner, outcome("n"))), ABORTED);
+    assert_eq!(shard.run(NOW, outcome("a")), ABORTED);
+    assert_ne!(shard.run(NOW, outcome("n")), ABORTED);
+}
+
+#[test]
+fn recovery_does_not_wait_for_the_share_of_its_user() {
+    let mut shard = new();
+    let query = |number: u64| query(number.wrapping_mul(0xf1de_83e1_9937_733d), "a");
+    let queries: Vec<_> = (1..1800).map(|it| by("owner", query(it))).collect();
+    shard.apply(&[shard.entry(NOW, &queries)]);
+    assert_eq!(code(&shard.run(NOW, by("owner", query(2000)))), Some(Code::Overloaded));
+    let recovery = by(&OwnedOp::user_of_recovery("owner"), Command::anonymous(query(2000).op));
+    assert_eq!(shard.run(NOW, recovery), ABORTED);
+    // The full bucket has kept the floor of the session, but not its refusal.
+    assert_eq!(code(&shard.run(NOW, put_of("owner", 2000, "a"))), Some(Code::SessionExpired));
+}
+
+#[test]
+fn recovery_without_a_user_stops_the_commit_beside_a_reply_of_another_user() {
+    let mut shard = new();
+    let reply = shard.run(NOW, by("other", put(1, 1, "a")));
+    assert_eq!(shard.run(NOW, Command::anonymous(query(1, "n").op)), ABORTED);
+    let [_, commit, _] = steps_of_txn();
+    assert_eq!(code(&shard.run(NOW, by("owner", commit))), Some(Code::Conflict));
+    assert_eq!(shard.run(NOW, by("other", put(1, 1, "a"))), reply);
+}
+
+#[test]
+fn ticket_whose_client_id_has_two_users_gets_no_wrong_outcome() {
+    let mut shard = new();
+    shard.run(NOW, as_root("root", put(1, 2, "a")));
+    shard.run(NOW, by("owner", put(1, 1, "n")));
+    assert_eq!(code(&shard.run(NOW, as_root("root", query(1, "n")))), Some(Code::SessionExpired));
 }
 
 #[test]
@@ -421,7 +510,7 @@ fn user_resolves_no_intent_of_root() {
 }
 
 fn as_root(name: &str, command: Command) -> Command {
-    by(&atoll_api::OwnedOp::user_without_share(name), command)
+    by(&OwnedOp::user_without_share(name), command)
 }
 
 /// The prepare, the commit and the resolve of one transaction.
@@ -444,14 +533,7 @@ fn transaction_of_root_keeps_its_owner_through_a_change_of_roles() {
     let reply = shard.run(NOW, as_root("owner", commit.clone()));
     shard.reopen();
     for role in [by, as_root] {
-        assert_eq!(
-            code(&shard.run(NOW, role("other", commit.clone()))),
-            Some(Code::SessionExpired)
-        );
-        assert_eq!(
-            code(&shard.run(NOW, role("other", resolve.clone()))),
-            Some(Code::PermissionDenied)
-        );
+        assert!(code(&shard.run(NOW, role("other", resolve.clone()))).is_some());
         assert_eq!(shard.run(NOW, role("owner", commit.clone())), reply);
     }
     assert_eq!(code(&shard.run(NOW, by("owner", resolve))), None);
@@ -492,7 +574,10 @@ fn merge_keeps_the_decisions_of_two_users_with_one_id() {
     left.check();
     for user in ["a", "z"] {
         let found = left.state_machine.unsettled().find(|it| it.anchor.key == user).unwrap();
-        assert_eq!(left.state_machine.owner_of_unsettled(&found).as_deref(), Some(user));
+        assert_eq!(
+            left.state_machine.owner_of_unsettled(&found),
+            Some(OwnedOp::user_of_recovery(user))
+        );
         let txn = found.txn;
         for op in [
             IntentOp::Outcome { txn, key: user.into() },

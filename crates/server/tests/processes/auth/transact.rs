@@ -169,7 +169,7 @@ async fn users_of_a_gateway_share_no_client_id() {
     let write = |sequence| request(sequence, [part("", [put("app/k", 0)])]);
     send(&app, &write(1)).await.unwrap();
     for sequence in [1, 2] {
-        assert_eq!(send(&guest, &write(sequence)).await.unwrap_err().code, Code::SessionExpired);
+        assert!(!send(&guest, &write(sequence)).await.unwrap().repeated);
     }
     assert!(send(&app, &write(1)).await.unwrap().repeated);
     assert!(!send(&app, &write(2)).await.unwrap().repeated);
@@ -190,7 +190,7 @@ async fn root_owns_its_sessions_through_any_api() {
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
     let write = |sequence| request(sequence, [part("", [put("app/k", 0)])]);
     send(&root, &write(1)).await.unwrap();
-    assert_eq!(send(&app, &write(2)).await.unwrap_err().code, Code::SessionExpired);
+    assert!(!send(&app, &write(1)).await.unwrap().repeated);
     assert!(send(&root, &write(1)).await.unwrap().repeated);
 
     let key = Bytes::from("app/k");
@@ -200,12 +200,36 @@ async fn root_owns_its_sessions_through_any_api() {
         first_unacknowledged: Sequence(1),
         checksum: None,
     };
-    for (user, refusal) in [("root", None), ("app", Some(Code::SessionExpired))] {
+    let mut replies = Vec::new();
+    for user in ["root", "app", "root"] {
         let keys = log_in(&cluster, user).await.keyspace("default");
         let op = Op::Put(PutOp { key: key.clone(), ..PutOp::default() });
-        let result = keys.carry_out(&key, Command { id: Some(id), op }).await;
-        assert_eq!(result.err().map(|it| it.code), refusal);
+        replies.push(keys.carry_out(&key, Command { id: Some(id), op }).await.unwrap());
     }
+    assert_ne!(replies[0], replies[1]);
+    assert_eq!(replies[0], replies[2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn root_settles_the_tickets_of_other_users() {
+    use atoll_client::{TxnOutcome, TxnTicket};
+
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable_two_users(&cluster).await;
+    root.create_keyspace(&KeyspaceSpec::new("etcd")).await.unwrap();
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let write = |sequence| request(sequence, ["", "etcd"].map(|it| part(it, [put("app/k", 0)])));
+    let keyspace = atoll_base::KeyspaceId::DEFAULT.0;
+    let [applied, late]: [TxnTicket; 2] =
+        [1, 2].map(|it| format!("5eed-{it}-2-{keyspace:x}-6170702f6b").parse().unwrap());
+    send(&app, &write(1)).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(root.txn_outcome(&applied).await, Ok(TxnOutcome::Applied { succeeded: true }));
+        assert_eq!(root.txn_outcome(&late).await, Ok(TxnOutcome::Aborted));
+        assert_eq!(send(&app, &write(2)).await.unwrap_err().code, Code::Conflict);
+    }
+    let guest = log_in(&cluster, "guest").await;
+    assert_eq!(guest.txn_outcome(&applied).await.unwrap_err().code, Code::SessionExpired);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
