@@ -3,6 +3,7 @@
 
 mod assign;
 mod deferral;
+mod sent;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -26,6 +27,8 @@ use crate::stream::jetstream::pull_state::PullState;
 /// The backoff after the first failure; doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;
 const BACKOFF_MAX_MS: u64 = 3_600_000;
+/// The offsets that share a record in a pull consumer, whose commands change many at once.
+pub(crate) const OFFSETS_PER_RECORD: u64 = 32;
 
 /// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -164,7 +167,8 @@ pub(crate) struct Consumer {
     free: BTreeSet<(usize, u64)>,
     /// The first waiting message of each busy worker.
     waiting_at_busy: BTreeSet<u64>,
-    /// Open messages and workers changed since the last flush.
+    /// Open messages and workers changed since the last flush. One offset stands for all messages
+    /// of its record.
     pub(crate) changed_open: BTreeSet<u64>,
     pub(crate) changed_members: BTreeSet<u64>,
 }
@@ -305,40 +309,13 @@ impl Consumer {
         self.index(offset, state);
     }
 
-    /// Opens a message of a pull consumer, or gives it a new state.
-    pub(crate) fn replace(&mut self, offset: u64, mut open: Open) {
-        open.stamp = self.open.get(&offset).map_or(0, |it| it.stamp);
-        self.settle(offset);
-        self.changed_open.insert(offset);
-        self.insert(offset, open);
+    /// The offset in the key of the record that stores an open message.
+    pub(crate) fn record_of(&self, offset: u64) -> u64 {
+        if self.pull.is_some() { offset - offset % OFFSETS_PER_RECORD } else { offset }
     }
 
-    /// Records when an open message was appended.
-    pub(crate) fn set_stamp(&mut self, offset: u64, stamp: u64) {
-        if let Some(open) = self.open.get_mut(&offset) {
-            open.stamp = stamp;
-            self.changed_open.insert(offset);
-        }
-    }
-
-    /// The due time, first sequence and deliveries of an open message of a pull consumer.
-    pub(crate) fn sent(&self, offset: u64) -> Option<(Timestamp, u64, u64)> {
-        let Open { state: State::Sent { due, sequence }, failures, .. } =
-            *self.open.get(&offset)?
-        else {
-            return None;
-        };
-        Some((due, sequence, failures))
-    }
-
-    /// Rebuilds the indexes of a pull consumer, whose limit of deliveries may have changed.
-    pub(crate) fn index_sent(&mut self) {
-        for (offset, open) in &self.open {
-            if let (State::Sent { due, .. }, Some(pull)) = (open.state, &mut self.pull) {
-                pull.unindex(*offset, due);
-                pull.index(*offset, due, open.failures);
-            }
-        }
+    fn note_changed(&mut self, offset: u64) {
+        self.changed_open.insert(self.record_of(offset));
     }
 
     fn is_first_of_key(&self, offset: u64) -> bool {
@@ -404,7 +381,7 @@ impl Consumer {
     /// consumer that may have deferred messages needs [`Consumer::settle_open`].
     pub(crate) fn settle(&mut self, offset: u64) {
         let Some(open) = self.open.remove(&offset) else { return };
-        self.changed_open.insert(offset);
+        self.note_changed(offset);
         self.unindex(offset, open.state);
         if !self.by_key {
             return;

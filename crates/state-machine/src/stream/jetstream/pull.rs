@@ -395,10 +395,8 @@ impl StreamState {
             self.check_version(names, version)?;
         }
         if !offsets.is_empty() && self.controls.is_paused(names.1) {
-            return refuse(
-                Code::PreconditionFailed,
-                format!("consumer {} is paused", text(names.1)),
-            );
+            let text = format!("consumer {} is paused", text(names.1));
+            return refuse(Code::PreconditionFailed, text);
         }
         self.note_active(names.1, Now::of(step));
         let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
@@ -424,6 +422,13 @@ impl StreamState {
             if (self.consumer_mut(names)?.cursor..self.next).contains(&offset) {
                 if room == 0 {
                     end = end.min(offset);
+                } else if offset >= self.added.gaps_end
+                    && self.delayed_until <= step.expiry_time
+                    && let Some(sent) = self.consumer_mut(names)?.send_new(offset, now)
+                {
+                    room -= 1;
+                    taken.push(Some(sent));
+                    continue;
                 } else if self.open_at(names, offset, step)? {
                     room -= 1;
                 }

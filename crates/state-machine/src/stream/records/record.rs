@@ -20,7 +20,7 @@ use bytes::Bytes;
 use crate::keys::{self, Scope, Span};
 use crate::shares::{read_head, write_head};
 use crate::stream::consumers::backlog::Backlog;
-use crate::stream::consumers::consumer::{Consumer, Member, Open, State};
+use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, Open, State};
 use crate::stream::consumers::progress::Progress;
 use crate::stream::jetstream::pull_state::PullState;
 use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
@@ -47,8 +47,6 @@ const SUSPECT: u8 = 7;
 /// Since format 6.
 const SENT_DATED: u8 = 8;
 
-/// The offsets that share a record in a pull consumer, whose commands change many at once.
-const OFFSETS_PER_RECORD: u64 = 32;
 /// Marks the dead letter of a message that is lost.
 const DAMAGED_HEADER: &str = "atoll-damaged";
 
@@ -334,8 +332,7 @@ pub(crate) fn open_records(
     consumer: &Consumer,
     offsets: impl IntoIterator<Item = u64>,
 ) -> Vec<u64> {
-    let width = if consumer.pull.is_some() { OFFSETS_PER_RECORD } else { 1 };
-    let mut all: Vec<_> = offsets.into_iter().map(|offset| offset - offset % width).collect();
+    let mut all: Vec<_> = offsets.into_iter().map(|offset| consumer.record_of(offset)).collect();
     all.dedup();
     all
 }
