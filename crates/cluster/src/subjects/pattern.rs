@@ -109,11 +109,33 @@ impl fmt::Display for Pattern {
 /// # Errors
 /// When a token is empty, is a wildcard or has whitespace in it.
 pub fn check_subject(text: &str) -> Result<(), SubjectError> {
+    if is_plain(text.as_bytes()) {
+        return Ok(());
+    }
     check_tokens(text)?;
     if text.split('.').any(|token| matches!(token, "*" | ">")) {
         return Err(SubjectError::Wildcard(text.to_owned()));
     }
     Ok(())
+}
+
+/// Whether a subject is valid and has no byte that needs a closer look. The loop has no early exit,
+/// so that the compiler can check many bytes at once.
+fn is_plain(subject: &[u8]) -> bool {
+    // Whitespace and NUL are not above a space.
+    let is_special = |byte: u8| matches!(byte, 0..=b' ' | b'*' | b'>');
+    let (Some((&first, rest)), Some(&last)) = (subject.split_first(), subject.last()) else {
+        return false;
+    };
+    if subject.len() > SUBJECT_BYTES_MAX || first == b'.' || last == b'.' {
+        return false;
+    }
+    let mut needs_check = is_special(first);
+    for (&before, &byte) in subject.iter().zip(rest) {
+        needs_check |= is_special(byte);
+        needs_check |= before == b'.' && byte == b'.';
+    }
+    !needs_check
 }
 
 /// The checks shared by subjects and patterns.
@@ -128,4 +150,19 @@ fn check_tokens(text: &str) -> Result<(), SubjectError> {
         return Err(SubjectError::EmptyToken(text.to_owned()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_subjects_pass_the_full_check() {
+        let parts = ["", "a", ".", "*", ">", " ", "\n", "\0"];
+        for number in 0..4096_usize {
+            let text = [0, 3, 6, 9].map(|shift| parts[(number >> shift) % 8]).concat();
+            let expected = check_tokens(&text).is_ok() && !text.contains(['*', '>']);
+            assert_eq!(is_plain(text.as_bytes()), expected, "{text:?}");
+        }
+    }
 }
