@@ -107,7 +107,7 @@ fn registration(method: &Method) -> String {
     };
     format!(
         r#".{kind}("{proto_name}", &server, |server, request| async move {{
-            Box::pin(server.{name}(request)).await
+            crate::pin_in_place(|| server.{name}(request)).await
         }})"#
     )
 }

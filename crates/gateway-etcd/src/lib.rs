@@ -53,6 +53,7 @@ use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
 use atoll_transport::grpc_service::GrpcService;
+use atoll_transport::pin_in_place;
 use atoll_transport::stub::etcdserverpb as stub;
 use atoll_transport::stub::v3electionpb::election_server;
 use atoll_transport::stub::v3lockpb::lock_server;
@@ -284,6 +285,6 @@ impl CallContext {
                 Err(failure) => self.store.on_local_failure(&failure),
             }
         }
-        Box::pin(self.keyspace.ask(body)).await
+        pin_in_place(|| self.keyspace.ask(body)).await
     }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use atoll_runtime::driver::RequestBudget;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::grpc_service::{GrpcService, UnaryMethod};
+use atoll_transport::pin_in_place;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use prometheus_client::metrics::counter::Counter;
@@ -129,7 +130,7 @@ pub(super) fn serve(
         // Releases the connection's receive buffer while the call runs.
         drop(body);
         let shared = service.clone();
-        let mut call = Box::pin(async move {
+        let mut call = pin_in_place(|| async move {
             let (_flight_guard, mut bytes) = (flight_guard, 0);
             let handled = pin!(handle(&shared, head, message, admitted));
             let response = handled.map(|result| {
@@ -165,7 +166,7 @@ async fn handle(
 ) -> RpcResult<Bytes> {
     let ((method, need), message) = (&service.batched.methods[admitted.method], message?);
     if let Some(login) = admitted.login {
-        Box::pin(check_unary(&login, &head, *need, &message)).await?;
+        pin_in_place(|| check_unary(&login, &head, *need, &message)).await?;
         head.extensions.insert(login);
     }
     let handled = pin!(method.call(Request::from_http(http::Request::from_parts(head, message))));

@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
+use crate::pin_in_place;
 use crate::response_chunks::{Encode, ResponseSlot, only_chunk};
 
 /// The methods of a service, and the limits of their messages.
@@ -143,7 +144,7 @@ impl GrpcService {
         let server = server.clone();
         let handler = move |request| -> UnaryFuture {
             let server = server.clone();
-            Box::pin(async move {
+            pin_in_place(|| async move {
                 Ok(handle(server, decode(request)?)
                     .await?
                     .map(|it| Box::new(it) as Box<dyn Encode>))

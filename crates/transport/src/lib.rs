@@ -24,6 +24,7 @@ pub mod limits;
 pub mod link;
 pub mod node_token;
 pub mod outbox;
+mod pin_in_place;
 mod rarely_ready;
 #[cfg(feature = "links")]
 pub mod response_chunks;
@@ -37,6 +38,7 @@ pub use accept::{
     AcceptLimits, Accepted, AcceptedProtocols, Capacity, ConnectInfo, Protocol, accept,
 };
 pub use connect::connect;
+pub use pin_in_place::pin_in_place;
 pub use rarely_ready::rarely_ready;
 pub use shared_stream::SharedStream;
 pub use tls::{Callers, Tls, TlsError, TlsIdentity};
