@@ -8,10 +8,10 @@ use atoll_api::{Event, EventKind, KeyEnd};
 use atoll_base::Retry;
 use atoll_base::{Code, Failure, Revision, injected_bug};
 use atoll_storage::Engine;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::index::WatchIndex;
-use super::ring::{EventRing, Previous};
+use super::ring::{EventRing, Previous, shared_block};
 use crate::damage::OnDamage;
 use crate::error::MachineError;
 use crate::keys::Scope;
@@ -253,10 +253,13 @@ impl WatchHub {
         if !events.is_empty() && !self.watchers.is_empty() {
             self.queue_watchers(&events);
         }
+        // An event that waits for a slow watcher would keep its whole block in memory.
+        let is_shared = self.watchers.is_empty() && events.len() > 1;
+        let mut block = if is_shared { shared_block(&events) } else { BytesMut::new() };
         for event in events {
             let (revision, before) = (event.revision, self.through);
             assert!(revision > before, "event at revision {revision} fed after {before}");
-            self.ring.push(event, previous);
+            self.ring.push(event, previous, &mut block);
         }
         self.through = self.through.max(through);
         let bytes_max = self.limits.ring_bytes_max;

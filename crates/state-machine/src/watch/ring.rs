@@ -28,14 +28,44 @@ pub(super) struct EventRing {
 const CAPACITY_MIN: usize = 64;
 /// A larger value is a good part of the log entry that it shares its memory with.
 const COPIED_BYTES_MAX: usize = 64 << 10;
+/// The oldest event of the ring may keep so many bytes of dropped events in memory.
+const BLOCK_BYTES_MAX: usize = 64 << 10;
+
+/// Allocates room for the copies of the first events, as many as fit into one block.
+pub(super) fn shared_block(events: &[Event]) -> BytesMut {
+    let mut total = 0;
+    for bytes in events.iter().map(copied_bytes) {
+        if total + bytes > BLOCK_BYTES_MAX {
+            break;
+        }
+        total += bytes;
+    }
+    BytesMut::with_capacity(total)
+}
+
+/// The bytes that [`unshare`] copies.
+fn copied_bytes(event: &Event) -> usize {
+    match &event.kind {
+        EventKind::Put(record) if record.value.len() <= COPIED_BYTES_MAX => {
+            event.key.len() + record.value.len()
+        }
+        _ => event.key.len(),
+    }
+}
 
 /// Copies the key and a small value, which would keep a whole log entry or block in memory.
-fn unshare(event: &mut Event) {
+fn unshare(event: &mut Event, block: &mut BytesMut) {
+    let bytes = copied_bytes(event);
     let value = match &mut event.kind {
         EventKind::Put(record) if record.value.len() <= COPIED_BYTES_MAX => &mut record.value,
         _ => &mut Bytes::new(),
     };
-    let mut both = BytesMut::with_capacity(event.key.len() + value.len());
+    let mut both = if bytes <= block.capacity() {
+        let rest = block.split_off(bytes);
+        std::mem::replace(block, rest)
+    } else {
+        BytesMut::with_capacity(bytes)
+    };
     both.extend_from_slice(&event.key);
     both.extend_from_slice(value);
     *value = both.freeze();
@@ -67,8 +97,8 @@ impl EventRing {
     }
 
     /// Adds an event; revisions must not decrease. Keeps the previous value only if it is wanted,
-    /// since that takes a copy.
-    pub(super) fn push(&mut self, mut event: Event, previous: Previous) {
+    /// since that takes a copy. The key and the value are copied into `block` if it has room.
+    pub(super) fn push(&mut self, mut event: Event, previous: Previous, block: &mut BytesMut) {
         match (&mut event.previous, previous) {
             (None, _) => {}
             // Copy the value, or it would pin the engine's whole buffer.
@@ -80,7 +110,7 @@ impl EventRing {
                 self.previous_from = event.revision.next();
             }
         }
-        unshare(&mut event);
+        unshare(&mut event, block);
         self.bytes += cost(&event);
         self.events.push_back(event);
     }
@@ -131,9 +161,28 @@ mod tests {
                 Event { revision: Revision(1), key, kind, previous }
             })
         };
-        events().into_iter().for_each(|event| ring.push(event, Previous::Wanted));
+        // Only the first event has room in the block.
+        let mut block = shared_block(&events()[..1]);
+        events().into_iter().for_each(|event| ring.push(event, Previous::Wanted, &mut block));
         assert!(ring.from(Revision(1)).eq(&events()));
         assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn events_share_a_block_of_limited_size() {
+        let event = |n: u8| {
+            let key = Bytes::from(vec![n; 1000]);
+            Event { revision: Revision(1), key, kind: EventKind::Delete, previous: None }
+        };
+        let events: Vec<Event> = (0..100).map(event).collect();
+        let mut ring = EventRing::new(Revision(1));
+        let mut block = shared_block(&events);
+        assert_eq!(block.capacity(), 65_000);
+        for event in &events {
+            ring.push(event.clone(), Previous::Unwanted, &mut block);
+        }
+        assert_eq!(block.capacity(), 0);
+        assert!(ring.from(Revision(1)).eq(&events));
     }
 
     #[test]
@@ -143,7 +192,7 @@ mod tests {
             let key = Bytes::from_static(b"key");
             let event =
                 Event { revision: Revision(n), key, kind: EventKind::Delete, previous: None };
-            ring.push(event, Previous::Unwanted);
+            ring.push(event, Previous::Unwanted, &mut BytesMut::new());
             ring.shrink(1 << 20);
         }
         let (bytes, space) = (ring.bytes(), ring.events.capacity() * size_of::<Event>());
