@@ -14,6 +14,8 @@ use super::json::{NANOS_PER_MS, millis};
 
 /// Stands for a dot in the name of a keyspace, which must be one token.
 const DOT: &str = "~";
+/// Room for the numbers and the fixed parts of a subject.
+const USUAL_BYTES_WITHOUT_NAMES: usize = 72;
 
 /// A message to `$JS.ACK.<stream>.<consumer>.<deliveries>.<offset>.<sequence>.<time>.<pending>`.
 #[derive(PartialEq, Debug)]
@@ -49,14 +51,23 @@ impl<'a> Ack<'a> {
         pending: u64,
     ) -> String {
         let (offset, time) = (message.offset, message.appended_at.0.saturating_mul(NANOS_PER_MS));
-        let (account, end) = match keyspace {
-            JETSTREAM_DEFAULT => (String::new(), ""),
-            name => (format!("_.{}.", name.replace('.', DOT)), "._"),
-        };
-        format!(
-            "$JS.ACK.{account}{stream}.{consumer}.{deliveries}.{offset}.{sequence}.{time}.\
-             {pending}{end}"
-        )
+        let has_account = keyspace != JETSTREAM_DEFAULT;
+        let names_bytes = keyspace.len() + stream.len() + consumer.len();
+        let mut subject = String::with_capacity(names_bytes + USUAL_BYTES_WITHOUT_NAMES);
+        subject.push_str("$JS.ACK.");
+        if has_account {
+            subject.extend(["_.", keyspace.replace('.', DOT).as_str(), "."]);
+        }
+        subject.extend([stream, ".", consumer]);
+        let mut digits = itoa::Buffer::new();
+        for number in [deliveries, offset, sequence, time, pending] {
+            subject.push('.');
+            subject.push_str(digits.format(number));
+        }
+        if has_account {
+            subject.push_str("._");
+        }
+        subject
     }
 
     /// Returns the name of the keyspace that an account stands for.
@@ -71,7 +82,8 @@ impl<'a> Ack<'a> {
             Some(long) => long.strip_prefix("_.")?.split_once('.')?,
             None => (JETSTREAM_DEFAULT, rest),
         };
-        let mut tokens = rest.split('.');
+        // With an array, `split` compares in a loop instead of starting a search per short token.
+        let mut tokens = rest.split(['.']);
         let (stream, consumer) = (tokens.next()?, tokens.next()?);
         let deliveries = tokens.next()?.parse().unwrap_or(0);
         let offset = tokens.next()?.parse().ok()?;

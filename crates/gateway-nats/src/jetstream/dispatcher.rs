@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Backoff, Code, Failure, Rng};
-use atoll_client::Message;
 use atoll_client::pull::{Acks, Scanned, Seen, Sent, TAKEN_MAX, Verdict};
 use atoll_runtime::backoff;
 use atoll_runtime::driver::Copies;
@@ -387,10 +386,13 @@ impl Dispatcher {
         if plan.is_empty() {
             return self.keep_alive(state).await.map(|()| false);
         }
-        let reserve = |((message, _), at): ((&Message, u64), &usize)| {
-            self.receivers[*at].inbox.reserve(message.cost() as usize)
+        let _reserved: Vec<_> = {
+            let mut costs = page.messages().map(|(message, _)| message.cost() as usize);
+            let reserve = |run: &[usize]| {
+                self.receivers[run[0]].inbox.reserve(costs.by_ref().take(run.len()).sum())
+            };
+            plan.chunk_by(usize::eq).map(reserve).collect()
         };
-        let _reserved: Vec<_> = page.messages().zip(&plan).map(reserve).collect();
         let claimed = self.claim(page, plan.len()).await?;
         let copies = self.copies(&state.config);
         let (mut served, mut returned) = (Vec::new(), Vec::new());

@@ -49,7 +49,9 @@ impl Request {
             return invalid(format!("request has {} bytes, limit {BODY_BYTES_MAX}", body.len()));
         }
         // The subject of a call may end with a filter, so wildcards are allowed.
-        if let Err(error) = check_subject(&subject.replace(['*', '>'], "_")) {
+        if check_subject(subject).is_err()
+            && let Err(error) = check_subject(&subject.replace(['*', '>'], "_"))
+        {
             return invalid(error.to_string());
         }
         Some(Ok(Self::Call {
