@@ -72,6 +72,8 @@ struct Table {
 #[derive(Default)]
 pub(super) struct Feed {
     pub(super) name: StreamName,
+    /// How the response to a stored message begins.
+    ack_prefix: String,
     queue: Mutex<Queue>,
     node_bytes: Arc<AtomicU64>,
     /// The queued bytes of all streams of its keyspace.
@@ -124,8 +126,15 @@ impl Subjects {
                 let node_bytes = self.feeds.queued_bytes.clone();
                 let keyspace_bytes =
                     table.keyspace_bytes.entry(name.0.clone()).or_default().clone();
-                let name = name.clone();
-                let feed = Arc::new(Feed { name, node_bytes, keyspace_bytes, ..Feed::default() });
+                let stream = json!(String::from_utf8_lossy(&name.1));
+                let (name, ack_prefix) = (name.clone(), format!(r#"{{"stream":{stream},"seq":"#));
+                let feed = Arc::new(Feed {
+                    name,
+                    ack_prefix,
+                    node_bytes,
+                    keyspace_bytes,
+                    ..Feed::default()
+                });
                 table.new.push(feed.clone());
                 feed
             });
@@ -261,13 +270,13 @@ impl Feed {
 
     /// The response to a publisher.
     pub(super) fn acknowledgement(&self, result: Result<Appended, NotStored>) -> String {
-        let stream = json!(String::from_utf8_lossy(&self.name.1));
         match result {
             Ok(Appended { offset, duplicate }) => {
-                let duplicate = if duplicate { r#","duplicate":true"# } else { "" };
-                format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
+                let end = if duplicate { r#","duplicate":true}"# } else { "}" };
+                [self.ack_prefix.as_str(), offset.to_string().as_str(), end].concat()
             }
             Err(NotStored(code, text)) => {
+                let stream = String::from_utf8_lossy(&self.name.1);
                 let (code, err_code) = code.numbers();
                 let error = json!({ "code": code, "err_code": err_code, "description": text });
                 json!({ "error": error, "stream": stream, "seq": 0 }).to_string()
