@@ -317,6 +317,8 @@ features! {
         Format6Rules = "upgrades by a leader",
         /// A stored refusal names the guard or step that was refused.
         RefusalPlaces = "places of refusals",
+        /// A message that waits for a retry is deferred, and messages come in the order of their times.
+        DeferredRetries = "deferred retries",
     }
 }
 

@@ -28,7 +28,7 @@ pub enum StreamQuery {
         stream: Bytes,
         /// Leaves out the offsets of unacknowledged messages. Older nodes send them anyway.
         counts_only: bool,
-        /// Leaves out the offsets of deferred messages, which have never been delivered.
+        /// Leaves out the offsets of deferred messages, which no worker has.
         without_deferred: bool,
     },
     /// The pauses, limits and schedules of the stream. Since format 5.

@@ -6,6 +6,7 @@ use atoll_api::description::Target;
 use atoll_api::message_ttl::is_ttl_header;
 use atoll_api::pull_op::{PullOp, Verdict};
 use atoll_api::{Decision, Expiry, IntentOp, NewMessage, Op, StreamOp, StreamStep, TxnOp};
+use atoll_base::Feature;
 use bytes::Bytes;
 
 use crate::state_machine::StateMachine;
@@ -21,6 +22,7 @@ impl StateMachine {
             Op::Intent(IntentOp::Resolve { txn, decision: Decision::Commit, .. }) => {
                 self.intents.intents().get(txn).is_some_and(|it| self.has_duration(&it.part))
             }
+            Op::Stream(StreamOp::Nak { pause_ms: Some(1..), .. }) => self.has_dated_retries(),
             Op::Stream(StreamOp::Control { op: ControlOp::Pause(until), .. }) => {
                 matches!(until, Some(Expiry::After(_)))
             }
@@ -49,8 +51,13 @@ impl StateMachine {
     fn has_duration(&self, txn: &TxnOp) -> bool {
         txn.any_step(|step| match step.on_stream() {
             Some(StreamStep::Publish { stream, message }) => self.is_timed(stream, message),
+            Some(StreamStep::Nak { pause_ms: Some(1..), .. }) => self.has_dated_retries(),
             Some(StreamStep::Ack(_) | StreamStep::Nak { .. }) | None => step.describe().has_ttl,
         })
+    }
+
+    fn has_dated_retries(&self) -> bool {
+        self.counters.rules.has(Feature::DeferredRetries)
     }
 
     fn is_timed(&self, stream: &Bytes, message: &NewMessage) -> bool {

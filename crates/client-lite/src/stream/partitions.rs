@@ -157,8 +157,8 @@ impl Stream {
         self.read_status(true, false).await
     }
 
-    /// As [`Stream::status_with_partitions`], but `unacknowledged` may leave out messages that have
-    /// never been delivered, so that it works with any number of them.
+    /// As [`Stream::status_with_partitions`], but `unacknowledged` may leave out messages that no
+    /// worker has, so that it works with any number of them.
     #[doc(hidden)]
     pub async fn status_without_deferred(
         &self,

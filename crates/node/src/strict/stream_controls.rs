@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_api::{Op, StreamOp};
 use atoll_base::{Time, Timestamp, injected_bug};
-use atoll_state_machine::StateMachine;
+use atoll_state_machine::{OwnWork, StateMachine};
 
 use super::replica::Replica;
 use super::schedules::check_room;
@@ -49,7 +49,7 @@ impl Replica {
                 _ if !turn.has_compared_clocks() || state_machine.is_closed() => {
                     Next::LookAgain(now.after(RETRY_AFTER))
                 }
-                ControlKind::Consumer => match state_machine.next_wake(id, time) {
+                ControlKind::Consumer => match self.next_of_consumer(id, state_machine, turn) {
                     Some(at) if at <= time => Next::Propose(ControlOp::Wake),
                     Some(at) => Next::LookAgain(wake_after(at.0 - time.0, turn)),
                     None => Next::Stop,
@@ -81,6 +81,19 @@ impl Replica {
             }
         }
         commands
+    }
+
+    /// When a consumer needs a `Wake`.
+    fn next_of_consumer(
+        &self,
+        id: &ControlId,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+    ) -> Option<Timestamp> {
+        // The cleanup of the entry ends a backoff, unless damage has paused the cleanup.
+        let cleans = self.skipped.paused_until(OwnWork::Streams, turn.now).is_none();
+        let retry = state_machine.next_retry(id).filter(|_| cleans);
+        state_machine.next_wake(id, turn.stream_time()).into_iter().chain(retry).min()
     }
 
     fn next_of_schedule(

@@ -373,6 +373,8 @@ impl StreamUsers {
             }
             (Job::Ack(number), _) => self.seen[at].acknowledged[number].2 = Outcome::Done(()),
             (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
+                // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
+                ctx.record.time.is_awaited |= status.info.consumers.iter().any(|it| it.paused > 0);
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {
                     let open = consumer.held + consumer.paused + consumer.spent;

@@ -22,12 +22,13 @@
 //! reconnects resumes from its last token. Message traffic adds no revision: it would displace the
 //! history that watches need.
 //!
-//! Backoffs and holds (acknowledgement timeouts) are durations here and deadlines on
+//! Holds (acknowledgement timeouts), and backoffs before format 6, are durations here and deadlines on
 //! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
 //! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
 //!
 //! By the rules of format 5, an open message that waits for its due time or for its key is
-//! *deferred*: it is in the engine only (see `consumers/backlog.rs`).
+//! *deferred*: it is in the engine only (see `consumers/backlog.rs`). By those of format 6, so is one
+//! that waits for a retry.
 //!
 //! A consumer may be paused or have limits, and a stream may have schedules (see `controls/mod.rs`).
 //!

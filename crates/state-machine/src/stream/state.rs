@@ -30,6 +30,8 @@ pub(crate) struct StreamState {
     pub(super) oldest: Option<Timestamp>,
     /// When the last delayed message is due; 0 if there never was one.
     pub(super) delayed_until: Timestamp,
+    /// Whether a consumer may have a due time without a delayed message. Not stored: it spares checks.
+    pub(super) may_have_retries: bool,
     /// The stream is being deleted incrementally and accepts no commands.
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,

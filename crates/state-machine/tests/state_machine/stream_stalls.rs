@@ -50,6 +50,12 @@ impl Shard {
         shard
     }
 
+    fn of_format_6(retention: Retention) -> Self {
+        let mut shard = Self::of_format_5(retention);
+        shard.entry(&[Op::History(HistoryOp::UseFormat6Rules)]);
+        shard
+    }
+
     fn apply(&mut self, entry: Entry) -> Vec<Reply> {
         let entries = [entry];
         let (replies, _) = self.steady.apply(&entries);
@@ -79,8 +85,12 @@ impl Shard {
 
     /// The consumer `by key` orders by key. Each message has one try.
     fn join(&mut self, consumer: &'static str, prefetch: u64) {
+        self.join_with_tries(consumer, prefetch, 1);
+    }
+
+    fn join_with_tries(&mut self, consumer: &'static str, prefetch: u64, tries: u64) {
         let (by_key, consumer) = (consumer == "by key", consumer.into());
-        let (stream, worker, from, tries, hold_ms) = (JOBS, WORKER, None, Some(1), None);
+        let (stream, worker, from, tries, hold_ms) = (JOBS, WORKER, None, Some(tries), None);
         let join = JoinOp {
             stream,
             consumer,
@@ -207,7 +217,7 @@ fn key_stays_blocked_for_a_pause_after_its_last_try_timed_out() {
 
 #[test]
 fn clock_that_was_ahead_postpones_nothing() {
-    [Shard::new, Shard::of_format_5]
+    [Shard::new, Shard::of_format_5, Shard::of_format_6]
         .map(|new| new(Retention::Limits))
         .into_iter()
         .for_each(clock_was_ahead);
@@ -237,7 +247,7 @@ fn clock_was_ahead(mut shard: Shard) {
 
 #[test]
 fn clock_that_was_behind_shortens_no_delay_and_no_age() {
-    [Shard::new, Shard::of_format_5]
+    [Shard::new, Shard::of_format_5, Shard::of_format_6]
         .map(|new| new(Retention::Limits))
         .into_iter()
         .for_each(clock_was_behind);

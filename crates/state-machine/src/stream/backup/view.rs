@@ -161,7 +161,11 @@ impl StreamView {
         Ok(table.streams.get_mut(name).and_then(|stream| {
             let found = stream.consumers.remove(&consumer)?;
             let pull = pull_info(&consumer, &found, self.clock);
-            Some(((found.info(&consumer, stream.next, stream.count()), pull), found.backlog))
+            let mut info = found.info(&consumer, stream.next, stream.count());
+            // A backup asks for deferred offsets only if messages are waiting or delayed.
+            info.paused -= found.backlog.retrying();
+            info.delayed += found.backlog.retrying();
+            Some(((info, pull), found.backlog))
         }))
     }
 

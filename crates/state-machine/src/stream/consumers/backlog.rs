@@ -6,6 +6,9 @@
 //! move with their stream. It has one record by offset, and an entry in an index for each thing
 //! that it waits for.
 //!
+//! By the rules of format 6, the backoff after a failure is such a wait too, and a message whose
+//! wait is over stays deferred until a worker takes it.
+//!
 //! The consumer's record holds the first position of each index. So no scan passes the tombstones
 //! of the entries that were removed before.
 
@@ -32,13 +35,18 @@ const DELETED_PER_UNIT: usize = 16;
 const HAS_KEY: u8 = 1;
 const IS_BLOCKED: u8 = 2;
 const IS_DELAYED: u8 = 4;
+/// This flag and the following ones are written since format 6.
+const WAS_DUE: u8 = 8;
+const HAS_FAILURES: u8 = 16;
+const IS_SUSPECT: u8 = 32;
+const ALL_FLAGS: u8 = HAS_KEY | IS_BLOCKED | IS_DELAYED | WAS_DUE | HAS_FAILURES | IS_SUSPECT;
 
 /// The kinds of records of a backlog.
 #[derive(Clone, Copy)]
 enum Index {
     /// Every message, with its state.
     All,
-    /// The messages that only wait for room.
+    /// The messages that only wait for room or for a worker, by the end of their wait.
     Ready,
     /// The delayed messages by due time.
     Due,
@@ -53,8 +61,8 @@ enum Index {
 /// A time, which is 0 in an index by offset, and an offset.
 type Position = (Timestamp, u64);
 
-/// An open message that is not in memory. It has never been delivered.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// An open message that is not in memory.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Deferred {
     pub(crate) offset: u64,
     /// The ordering key, if the consumer orders by key.
@@ -62,6 +70,11 @@ pub(crate) struct Deferred {
     /// An earlier message of its key is open.
     pub(crate) is_blocked: bool,
     pub(crate) wait: Option<Wait>,
+    /// When its wait has ended; `None` if it takes its turn by its offset, as all do before format 6.
+    pub(crate) was_due: Option<Timestamp>,
+    pub(crate) failures: u64,
+    /// As [`atoll_api::Delivery::is_suspect`].
+    pub(crate) is_suspect: bool,
 }
 
 impl Deferred {
@@ -69,14 +82,33 @@ impl Deferred {
         !self.is_blocked && self.wait.is_none()
     }
 
+    /// Whether its wait is the backoff after a delivery.
+    pub(crate) fn is_retrying(&self) -> bool {
+        self.wait.is_some() && (self.failures > 0 || self.is_suspect)
+    }
+
+    /// Its time in the index of ready messages.
+    fn ready_at(&self) -> Timestamp {
+        self.was_due.unwrap_or_default()
+    }
+
     fn encode(&self) -> Vec<u8> {
         let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
         let mut w = Writer::default();
         w.u8(flag(self.key.is_some(), HAS_KEY)
             | flag(self.is_blocked, IS_BLOCKED)
-            | flag(self.wait.is_some(), IS_DELAYED));
+            | flag(self.wait.is_some(), IS_DELAYED)
+            | flag(self.was_due.is_some(), WAS_DUE)
+            | flag(self.failures > 0, HAS_FAILURES)
+            | flag(self.is_suspect, IS_SUSPECT));
         if let Some(Wait { delay, since }) = self.wait {
             w.varint(delay.sent.0).varint(delay.length_ms).varint(since.0);
+        }
+        if let Some(due) = self.was_due {
+            w.varint(due.0);
+        }
+        if self.failures > 0 {
+            w.varint(self.failures);
         }
         w.raw(self.key.as_deref().unwrap_or_default());
         w.finish()
@@ -84,16 +116,26 @@ impl Deferred {
 
     fn decode(offset: u64, bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let flags = r.flags("state of a deferred message", HAS_KEY | IS_BLOCKED | IS_DELAYED)?;
+        let flags = r.flags("state of a deferred message", ALL_FLAGS)?;
         let mut wait = None;
         if flags & IS_DELAYED != 0 {
             let sent = Timestamp(r.varint("start of a delay")?);
             let delay = Delay { sent, length_ms: r.varint("message delay")? };
             wait = Some(Wait { delay, since: Timestamp(r.varint("start of a wait")?) });
         }
+        let was_due = (flags & WAS_DUE != 0).then(|| r.varint("end of a wait")).transpose()?;
+        let failures = (flags & HAS_FAILURES != 0).then(|| r.varint("failures")).transpose()?;
         // Copy the key, or it would keep a block of the engine in memory.
         let key = (flags & HAS_KEY != 0).then(|| Bytes::copy_from_slice(&r.rest()));
-        Ok(Self { offset, key, is_blocked: flags & IS_BLOCKED != 0, wait })
+        Ok(Self {
+            offset,
+            key,
+            is_blocked: flags & IS_BLOCKED != 0,
+            wait,
+            was_due: was_due.map(Timestamp),
+            failures: failures.unwrap_or(0),
+            is_suspect: flags & IS_SUSPECT != 0,
+        })
     }
 }
 
@@ -145,6 +187,8 @@ pub(crate) struct Backlog {
     ready: Queue,
     delayed: Queue,
     blocked: u64,
+    /// The delayed messages that wait for a retry.
+    retrying: u64,
     /// No wait began after this time.
     since_max: Timestamp,
 }
@@ -158,12 +202,26 @@ impl Backlog {
         self.delayed.count
     }
 
+    pub(crate) fn retrying(&self) -> u64 {
+        self.retrying
+    }
+
     pub(crate) fn first(&self) -> Option<u64> {
         self.all.first.map(|(_, offset)| offset)
     }
 
+    /// The first ready message, if it has no time and so takes its turn by its offset.
     pub(crate) fn first_ready(&self) -> Option<u64> {
-        self.ready.first.map(|(_, offset)| offset)
+        self.ready.first.filter(|(at, _)| at.0 == 0).map(|(_, offset)| offset)
+    }
+
+    /// The first ready message, if it takes its turn by the time at which it was due.
+    pub(crate) fn first_overdue(&self) -> Option<Position> {
+        self.ready.first.filter(|(at, _)| at.0 > 0)
+    }
+
+    pub(crate) fn has_ready(&self) -> bool {
+        self.ready.count > 0
     }
 
     /// The due time and the offset of the delayed message that is due first.
@@ -184,8 +242,9 @@ impl Backlog {
     fn count_in(&mut self, message: &Deferred) {
         self.all.add((Timestamp(0), message.offset));
         self.blocked += u64::from(message.is_blocked);
+        self.retrying += u64::from(message.is_retrying());
         if message.is_ready() {
-            self.ready.add((Timestamp(0), message.offset));
+            self.ready.add((message.ready_at(), message.offset));
         }
         if let Some(wait) = message.wait {
             self.delayed.add((wait.due(), message.offset));
@@ -210,12 +269,13 @@ impl Backlog {
         };
         remove(&mut self.all, Index::All, Timestamp(0))?;
         if message.is_ready() {
-            remove(&mut self.ready, Index::Ready, Timestamp(0))?;
+            remove(&mut self.ready, Index::Ready, message.ready_at())?;
         }
         if let Some(wait) = message.wait {
             remove(&mut self.delayed, Index::Due, wait.due())?;
         }
         self.blocked = self.blocked.saturating_sub(message.is_blocked.into());
+        self.retrying = self.retrying.saturating_sub(message.is_retrying().into());
         if self.count() == 0 {
             *self = Self::default();
         }
@@ -316,7 +376,7 @@ impl Backlog {
         let entry = |index, at| self.entry_key(name, index, (at, message.offset));
         let mut entries = Vec::new();
         if message.is_ready() {
-            entries.push(entry(Index::Ready, Timestamp(0)));
+            entries.push(entry(Index::Ready, message.ready_at()));
         }
         if let Some(wait) = message.wait {
             entries.extend([entry(Index::Due, wait.due()), entry(Index::Since, wait.since)]);
@@ -344,8 +404,12 @@ impl Backlog {
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.varint(self.id).varint(self.blocked).varint(self.since_max.0);
         [self.all, self.ready, self.delayed].into_iter().for_each(|queue| queue.encode(w));
+        if self.retrying > 0 {
+            w.varint(self.retrying);
+        }
     }
 
+    /// Reads the end of a consumer's record.
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             id: r.varint("id of a backlog")?,
@@ -354,6 +418,7 @@ impl Backlog {
             all: Queue::decode(r)?,
             ready: Queue::decode(r)?,
             delayed: Queue::decode(r)?,
+            retrying: if r.remaining() > 0 { r.varint("retrying messages")? } else { 0 },
         })
     }
 
@@ -453,7 +518,13 @@ mod tests {
     fn records_have_golden_bytes() {
         let delay = Delay { sent: Timestamp(4), length_ms: 6 };
         let wait = Some(Wait { delay, since: Timestamp(3) });
-        let message = Deferred { offset: 2, key: Some("k".into()), is_blocked: true, wait };
+        let message = Deferred {
+            offset: 2,
+            key: Some("k".into()),
+            is_blocked: true,
+            wait,
+            ..Deferred::default()
+        };
         let mut backlog = Backlog { id: 1, ..Backlog::default() };
         let key =
             |rest: &[&[u8]]| [b"s\0\x01\x08\x01\0\0\0\0\0\0\0\x01", &rest.concat()[..]].concat();
@@ -473,6 +544,21 @@ mod tests {
         let mut w = Writer::default();
         backlog.encode(&mut w);
         assert_eq!(w.finish(), [1, 1, 3, 1, 1, 0, 2, 0, 0, 1, 1, 9, 2]);
+    }
+
+    #[test]
+    fn retries_have_golden_bytes() {
+        let failed = Deferred { offset: 2, failures: 3, is_suspect: true, ..Deferred::default() };
+        let due = Deferred { was_due: Some(Timestamp(9)), ..failed.clone() };
+        assert_eq!(due.encode(), [56, 9, 3]);
+        assert_eq!(Deferred::decode(2, due.encode().into()), Ok(due));
+
+        let delay = Delay { sent: Timestamp(3), length_ms: 6 };
+        let mut backlog = Backlog::default();
+        backlog.count_in(&Deferred { wait: Some(Wait { delay, since: delay.sent }), ..failed });
+        let mut w = Writer::default();
+        backlog.encode(&mut w);
+        assert_eq!(w.finish(), [0, 0, 3, 1, 1, 0, 2, 0, 0, 1, 1, 9, 2, 1]);
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub(crate) enum State {
     /// It is assigned to a worker.
     Held { token: Token, place: u64 },
     /// The delivery with this token failed; the message is redelivered after the backoff.
+    /// By the rules of format 6, a message stays in this state only after its last try.
     Retrying { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,
@@ -518,6 +519,9 @@ impl Consumer {
         let count = |is: fn(&State) -> bool| {
             self.open.values().filter(|open| is(&open.state)).count() as u64
         };
+        let in_memory = self.delayed.iter().filter_map(|(_, offset)| self.open.get(offset));
+        let in_memory = in_memory.filter(|open| open.failures > 0 || open.is_suspect).count();
+        let retrying = self.backlog.retrying() + in_memory as u64;
         ConsumerInfo {
             name: name.clone(),
             cursor: self.cursor,
@@ -526,8 +530,8 @@ impl Consumer {
                 + deferred.saturating_sub(not_due)
                 + count(|state| *state == State::Ready),
             held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),
-            paused: count(|state| matches!(state, State::Retrying { .. })),
-            delayed: self.delayed.len() as u64 + not_due,
+            paused: retrying + count(|state| matches!(state, State::Retrying { .. })),
+            delayed: (self.delayed.len() as u64 + not_due).saturating_sub(retrying),
             spent: self.spent.len() as u64,
             lost: self.lost,
             failures: self.failures,

@@ -45,6 +45,11 @@ impl Wait {
 }
 
 impl Delay {
+    /// When the delay has ended, if it is over at `now`.
+    pub(crate) fn ended_at(self, now: Now) -> Timestamp {
+        Timestamp(self.sent.0.saturating_add(self.length_ms)).min(now.latest)
+    }
+
     /// The wait of the message if it begins now; `None` if the message is due.
     pub(crate) fn wait(self, now: Now) -> Option<Wait> {
         let wait = Wait { delay: self, since: self.sent.min(now.latest) };

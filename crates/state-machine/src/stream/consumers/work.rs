@@ -288,6 +288,17 @@ impl StreamTable {
         match failed {
             Failed::Spent => drop(self.with_spent.insert(stream.clone())),
             Failed::Retrying { offset, token, pause_ms } => {
+                if step.counters.rules.has(Feature::DeferredRetries)
+                    && let Some(state) = self.streams.get_mut(stream)
+                    && let Some(found) = state.consumers.get_mut(consumer)
+                    && found.defer_retry(stream, offset, pause_ms, state.options.retention, step)
+                {
+                    state.may_have_retries = true;
+                    self.note_age(stream);
+                    let id = ControlId::new(stream, ControlKind::Consumer, consumer);
+                    step.effects.push(Effect::Stream(StreamEffect::ControlDue(id)));
+                    return;
+                }
                 let (stream, consumer) = (stream.clone(), consumer.clone());
                 let delivery = DeliveryId { stream, consumer, offset, token };
                 step.effects.push(Effect::Stream(StreamEffect::Retrying { delivery, pause_ms }));
@@ -381,6 +392,8 @@ impl StreamTable {
         let (scope, rules) = (step.scope, step.counters.rules);
         let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.expiry_time);
         let has_delays = stream.delayed_until > now;
+        let needs_times = rules.has(Feature::DeferredRetries)
+            && (stream.delayed_until.0 > 0 || found.backlog.has_ready());
         let (mut skipped, cursor) = (Vec::new(), found.cursor);
         let take = |offset: u64, step: &Step<'_, '_>| {
             let overlay = &*step.overlay;
@@ -389,7 +402,7 @@ impl StreamTable {
                     Some((at, stored)) if at == offset => stored,
                     later => return Ok(Taken::SkipTo(later.map_or(end, |(at, _)| at))),
                 }
-            } else if by_key || has_delays || offset < added.redriven_end {
+            } else if by_key || has_delays || needs_times || offset < added.redriven_end {
                 read_message(scope, overlay, name, offset)?
             } else {
                 return Ok(Taken::Message(Bytes::new(), Delay::default()));
@@ -418,12 +431,7 @@ impl StreamTable {
             limits.after_assignment(found.unreported_count(), started, now);
         }
         if stream.controls.is_over_limit(consumer, found) {
-            step.effects.extend(found.members().values().filter(|it| it.may_give_back()).map(
-                |it| {
-                    let (stream, consumer, worker) = (name.clone(), consumer.clone(), it.worker);
-                    Effect::Stream(StreamEffect::OverLimit { stream, consumer, worker })
-                },
-            ));
+            step.effects.extend(requests_to_give_back(name, consumer, found));
         }
         let wants_more =
             found.wants_more(end, rules) && !stream.controls.holds_back(consumer, found);
@@ -475,4 +483,19 @@ impl StreamTable {
         }
         all.into_iter().map(Effect::Stream).collect()
     }
+}
+
+/// The effects that ask the workers of a consumer for the messages that wait at them.
+fn requests_to_give_back(
+    stream: &Bytes,
+    name: &Bytes,
+    consumer: &Consumer,
+) -> impl Iterator<Item = Effect> {
+    consumer.members().values().filter(|it| it.may_give_back()).map(move |it| {
+        Effect::Stream(StreamEffect::OverLimit {
+            stream: stream.clone(),
+            consumer: name.clone(),
+            worker: it.worker,
+        })
+    })
 }

@@ -70,6 +70,14 @@ impl StateMachine {
         self.streams.live(&id.stream).ok()?.controls.consumers.get(&id.name)?.next_due(now)
     }
 
+    /// The next due time of a consumer that has retries. A `Wake` at that time keeps a short backoff
+    /// short, since the cleanup alone may come a second late.
+    #[must_use]
+    pub fn next_retry(&self, id: &ControlId) -> Option<Timestamp> {
+        let consumer = self.streams.live(&id.stream).ok()?.consumers.get(&id.name)?;
+        consumer.next_due().filter(|_| consumer.backlog.retrying() > 0)
+    }
+
     /// Returns a schedule, if it exists.
     #[must_use]
     pub fn schedule(&self, id: &ControlId) -> Option<&ScheduleState> {

@@ -74,7 +74,8 @@ impl StreamState {
         let message = self.max_age_at_head_ms().zip(self.oldest);
         let message = message.filter(|_| self.restore() == Restore::Done);
         let message = message.map(|(age, oldest)| Timestamp(oldest.0.saturating_add(age)));
-        let consumers = self.consumers.values().take_while(|_| self.delayed_until.0 > 0);
+        let may_wait = self.delayed_until.0 > 0 || self.may_have_retries;
+        let consumers = self.consumers.values().take_while(|_| may_wait);
         let due = consumers.filter_map(Consumer::next_due).min();
         [message, self.next_expiry(), self.ids.next_old(), due, self.idle_check]
             .into_iter()
@@ -254,6 +255,7 @@ impl StreamTable {
             let stored = read_message(step.scope, &*step.overlay, name, offset)?;
             decode(step.scope, offset, stored).map(|(_, delay)| delay.end(now, rules))
         };
+        let retention = stream.options.retention;
         let (mut changed, mut was_enough) = (Vec::new(), true);
         for (consumer, found) in &mut stream.consumers {
             let before = *budget;
@@ -261,7 +263,7 @@ impl StreamTable {
                 *budget -= 1;
             }
             let (allowed, mut advanced) = (DEFERRED_PER_CONSUMER.min(*deferred_budget), 0);
-            while advanced < allowed && found.advance_deferred(name, step)? {
+            while advanced < allowed && found.advance_deferred(name, retention, step)? {
                 advanced += 1;
             }
             *deferred_budget -= advanced;

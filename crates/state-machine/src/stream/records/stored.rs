@@ -77,6 +77,7 @@ impl StreamTable {
         for name in names {
             let Some(stream) = self.streams.get_mut(&name) else { continue };
             stream.consumers.iter_mut().for_each(|(name, it)| self.usage.update(name, it));
+            stream.may_have_retries = stream.consumers.values().any(|it| it.next_due().is_some());
             match stream.read_first_records(Lookup { scope, reads, name: &name }) {
                 Err(error) if error.is_table_damage() => stream.assume_cleanup_is_due(),
                 read => read?,

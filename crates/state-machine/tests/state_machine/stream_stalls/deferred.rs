@@ -250,3 +250,117 @@ fn backup_lists_deferred_messages_and_a_restore_defers_them_again() {
     restored.entry(&[]);
     assert_eq!(restored.drain("by key"), [1, 3]);
 }
+
+const POSTPONED_MS: u64 = 600_000;
+
+fn postpone(delivery: DeliveryId) -> StreamOp {
+    StreamOp::Nak { delivery, pause_ms: Some(POSTPONED_MS) }
+}
+
+#[test]
+fn any_number_of_retries_blocks_nothing_and_takes_no_memory() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join_with_tries("a", 1000, 2);
+    for batches in 1..=4 {
+        shard.publish("", 0, 1000).unwrap();
+        shard.settle_all("a", postpone);
+        assert_eq!((shard.consumer().paused, shard.consumer().delayed), (1000 * batches, 0));
+        assert_eq!(shard.steady.records_with_tag(OPEN), 0);
+        assert_eq!(shard.steady.state_machine.timed().len(), 1, "only the lease has a timer");
+    }
+    shard.publish("", 0, 1).unwrap();
+    assert_eq!(shard.held("a"), [4001]);
+}
+
+#[test]
+fn retry_keeps_its_time_its_failures_and_its_key_through_a_split_and_a_merge() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join_with_tries("by key", 9, 2);
+    shard.publish("k", 0, 2).unwrap();
+    shard.settle_all("by key", postpone);
+    shard.publish("k", 0, 1).unwrap();
+    shard.leave("by key");
+    let mut left = shard.steady.installed();
+    let right = left.split(START, &"j".into(), Epoch(2));
+    left.merge(START, right, Epoch(3));
+    shard.restarted = left.installed();
+    shard.steady = left;
+    shard.now += POSTPONED_MS - 1;
+    shard.join_with_tries("by key", 9, 2);
+    assert!(shard.held("by key").is_empty());
+    shard.now += 1;
+    assert_eq!(shard.steady.state_machine.next_stream_cleaning(), Some(Timestamp(shard.now)));
+    shard.entry(&[]);
+    assert_eq!(shard.held("by key"), [1]);
+    shard.settle_all("by key", postpone);
+    assert_eq!(shard.drain("by key"), [2, 3], "the second failure makes a dead letter");
+}
+
+#[test]
+fn retry_stays_ahead_of_successors_that_are_in_memory() {
+    let mut shard = Shard::new(Retention::Work);
+    shard.join_with_tries("by key", 9, 2);
+    shard.publish("k", 0, 2).unwrap();
+    shard.entry(&[
+        Op::UseFormat4Rules,
+        USE_FORMAT_5_RULES,
+        Op::History(HistoryOp::UseFormat6Rules),
+    ]);
+    shard.settle_all("by key", postpone);
+    assert_eq!((shard.consumer().held, shard.consumer().paused), (0, 1));
+    shard.now += POSTPONED_MS;
+    shard.entry(&[]);
+    assert_eq!(shard.drain("by key"), [1, 2]);
+}
+
+#[test]
+fn late_worker_gets_messages_in_the_order_of_their_times_from_format_6_on() {
+    for (mut shard, order) in [
+        (Shard::of_format_5(Retention::Work), [1, 2, 3, 4, 5]),
+        (Shard::of_format_6(Retention::Work), [2, 4, 5, 3, 1]),
+    ] {
+        for delay_ms in [3000, 0, 2000, 1000] {
+            shard.publish("", delay_ms, 1).unwrap();
+        }
+        shard.now += 1500;
+        shard.publish("", 0, 1).unwrap();
+        shard.now += DAY;
+        shard.join("a", 1);
+        assert_eq!(shard.drain("a"), order);
+    }
+}
+
+#[test]
+fn retry_that_a_limit_could_remove_does_not_wait_for_later_messages() {
+    let at_once: fn(DeliveryId) -> StreamOp =
+        |delivery| StreamOp::Nak { delivery, pause_ms: Some(0) };
+    let later: fn(DeliveryId) -> StreamOp = postpone;
+    for (retention, fail, order) in [
+        (Retention::Limits, at_once, [1, 2, 3]),
+        (Retention::Limits, later, [2, 1, 3]),
+        (Retention::Work, at_once, [2, 3, 1]),
+        (Retention::Work, later, [2, 3, 1]),
+    ] {
+        let mut shard = Shard::of_format_6(retention);
+        shard.join_with_tries("a", 1, 2);
+        shard.publish("", 0, 3).unwrap();
+        shard.settle_all("a", fail);
+        shard.now += POSTPONED_MS;
+        shard.entry(&[]);
+        assert_eq!(shard.drain("a"), order);
+    }
+}
+
+#[test]
+fn view_makes_a_backup_ask_for_the_offsets_of_retries() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join_with_tries("a", 9, 2);
+    shard.publish("", 0, 1).unwrap();
+    shard.settle_all("a", postpone);
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let view = state_machine.stream_view(engine, KeyRange::ALL).unwrap();
+    let query = ViewQuery::ConsumersWithoutDeferred { stream: JOBS, after: Bytes::new() };
+    assert!(matches!(view.read(&query), Ok(ViewResponse::Consumers(all)) if all[0].0.delayed == 1));
+    let query = ViewQuery::Deferred { stream: JOBS, consumer: "a".into(), from: 0 };
+    assert_eq!(view.read(&query).unwrap(), ViewResponse::Offsets(vec![1]));
+}

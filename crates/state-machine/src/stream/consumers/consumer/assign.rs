@@ -1,7 +1,7 @@
 //! Opens the messages at a consumer's cursor, and assigns messages to its workers (STREAM-6).
 
 use atoll_api::{Token, Worker};
-use atoll_base::Feature;
+use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
 use super::{Consumer, Member, Open, State};
@@ -51,6 +51,8 @@ impl Consumer {
         let (mut given, rules) = (Vec::new(), step.counters.rules);
         self.shorten_keys(rules);
         let has_limits = allowance < i64::MAX;
+        // The messages from the cursor on were not due before this time.
+        let mut unopened_since = Timestamp(0);
         while allowance < 0 && self.take_from_busy_worker(&mut allowance) {}
         // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
@@ -62,6 +64,14 @@ impl Consumer {
                 self.hold_in_memory(message);
             }
             let Some(offset) = self.deliverable.first().copied() else {
+                let overdue = self.next_overdue(rules);
+                if let Some((due, offset)) = overdue
+                    && (self.cursor >= end || due < unopened_since)
+                {
+                    let message = self.backlog.take(name, offset, step)?;
+                    self.hold_in_memory(message);
+                    continue;
+                }
                 if !self.can_take(end, rules) {
                     if !self.take_from_busy_worker(&mut allowance) {
                         break;
@@ -71,6 +81,12 @@ impl Consumer {
                 let cost_before = step.overlay.cost();
                 match take(self.cursor, step)? {
                     Taken::SkipTo(next) => self.cursor = next,
+                    Taken::Message(_, delay)
+                        if overdue.is_some_and(|(due, _)| due < delay.sent) =>
+                    {
+                        unopened_since = delay.sent;
+                        continue;
+                    }
                     Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
                 }
                 if rules.has(Feature::BoundedAssignment) && self.deliverable.is_empty() {
@@ -122,7 +138,10 @@ impl Consumer {
     /// Whether a worker is free and a further message can be brought into memory, so that
     /// [`Consumer::deliver`] has more to do.
     pub(in crate::stream) fn wants_more(&self, end: u64, rules: FormatRules) -> bool {
-        !self.free.is_empty() && (self.can_take(end, rules) || self.next_to_recall(rules).is_some())
+        !self.free.is_empty()
+            && (self.can_take(end, rules)
+                || self.next_to_recall(rules).is_some()
+                || self.next_overdue(rules).is_some())
     }
 
     /// Opens the message at the cursor.
@@ -146,6 +165,11 @@ impl Consumer {
     fn next_to_recall(&self, rules: FormatRules) -> Option<u64> {
         let offset = self.backlog.first_ready().filter(|_| self.has_room(rules))?;
         self.deliverable.first().is_none_or(|first| offset < *first).then_some(offset)
+    }
+
+    /// The due time and the offset of the deferred message that was due first, if there is room for it.
+    fn next_overdue(&self, rules: FormatRules) -> Option<(Timestamp, u64)> {
+        self.backlog.first_overdue().filter(|_| self.has_room(rules))
     }
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.

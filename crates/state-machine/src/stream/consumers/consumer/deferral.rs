@@ -4,7 +4,7 @@
 //! is due. Messages that earlier rules have opened stay in memory until they are settled. They
 //! precede all deferred messages of their key.
 
-use atoll_api::Message;
+use atoll_api::{Message, Retention};
 use atoll_base::{Feature, injected_bug};
 use atoll_storage::engine::hash_128;
 use bytes::Bytes;
@@ -38,6 +38,12 @@ fn digest(key: &[u8]) -> Bytes {
     [&key[..KEY_BYTES_MAX - hash.len()], &hash[..]].concat().into()
 }
 
+/// Whether a retry that is due waits for the messages that were published before that time. It must
+/// not where a limit could remove it meanwhile.
+fn orders_retries_by_time(retention: Retention) -> bool {
+    retention == Retention::Work
+}
+
 impl Consumer {
     /// Opens a message that follows all open ones.
     pub(super) fn open_or_defer(
@@ -50,14 +56,51 @@ impl Consumer {
             && !injected_bug!(KeyOrderIgnored)
             && (self.keys.contains_key(&key)
                 || self.backlog.has_head(Lookup::of(name, step), &key)?);
-        let (key, wait) = (self.by_key.then_some(key), delay.wait(Now::of(step)));
-        self.place(name, Deferred { offset, key, is_blocked, wait }, step);
+        let now = Now::of(step);
+        let wait = delay.wait(now);
+        let has_time = delay.length_ms > 0 && step.counters.rules.has(Feature::DeferredRetries);
+        let was_due = (has_time && wait.is_none()).then(|| delay.ended_at(now));
+        let key = self.by_key.then_some(key);
+        let message = Deferred { offset, key, is_blocked, wait, was_due, ..Deferred::default() };
+        self.place(name, message, step);
         Ok(())
+    }
+
+    /// Gives a message that has just failed a due time. Returns false if it has no try left, and its
+    /// pause only gives the worker time to stop.
+    pub(in crate::stream) fn defer_retry(
+        &mut self,
+        name: &Bytes,
+        offset: u64,
+        pause_ms: u64,
+        retention: Retention,
+        step: &mut Step<'_, '_>,
+    ) -> bool {
+        let rules = step.counters.rules;
+        self.shorten_keys(rules);
+        let open = self.open.get(&offset).filter(|it| !self.is_last_try(it.failures));
+        let Some(Open { key, failures, is_suspect, .. }) = open.cloned() else { return false };
+        let now = Now::of(step);
+        let delay = Delay { sent: now.latest, length_ms: pause_ms };
+        if self.keys.get(&key).is_some_and(|same| same.len() > 1) {
+            // A restore or earlier rules have put its successors into memory. They would overtake it.
+            self.set(offset, delay.start(now, rules));
+            return true;
+        }
+        self.settle(offset);
+        let wait = delay.wait(now);
+        let was_due = (wait.is_none() && orders_retries_by_time(retention)).then_some(now.latest);
+        let key = self.by_key.then_some(key);
+        let message =
+            Deferred { offset, key, is_blocked: false, wait, was_due, failures, is_suspect };
+        self.backlog.insert(name, &message, step);
+        true
     }
 
     /// Puts a message into memory if it is ready and its turn has come, and defers it otherwise.
     fn place(&mut self, name: &Bytes, message: Deferred, step: &mut Step<'_, '_>) {
-        let is_next = self.backlog.first_ready().is_none_or(|first| message.offset < first);
+        let is_next = message.was_due.is_none()
+            && self.backlog.first_ready().is_none_or(|first| message.offset < first);
         if message.is_ready() && is_next && self.has_room(step.counters.rules) {
             self.hold_in_memory(message);
         } else {
@@ -65,10 +108,11 @@ impl Consumer {
         }
     }
 
-    pub(super) fn hold_in_memory(&mut self, Deferred { offset, key, .. }: Deferred) {
+    pub(super) fn hold_in_memory(&mut self, message: Deferred) {
+        let Deferred { offset, key, failures, is_suspect, .. } = message;
         self.changed_open.insert(offset);
         let key = key.unwrap_or_default();
-        self.insert(offset, Open { key, ..Open::without_key(State::Ready) });
+        self.insert(offset, Open { key, failures, is_suspect, ..Open::without_key(State::Ready) });
     }
 
     /// Settles a message if it is open, wherever it is. The next one of its key may follow.
@@ -131,6 +175,7 @@ impl Consumer {
     pub(in crate::stream) fn advance_deferred(
         &mut self,
         name: &Bytes,
+        retention: Retention,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         let (before, now) = (self.backlog, Now::of(step));
@@ -141,7 +186,11 @@ impl Consumer {
         let Some(offset) = offset else { return Ok(self.backlog != before) };
         let message = self.backlog.take(name, offset, step)?;
         let wait = message.wait.and_then(|wait| wait.next(now));
-        self.place(name, Deferred { wait, ..message }, step);
+        let has_time = wait.is_none()
+            && step.counters.rules.has(Feature::DeferredRetries)
+            && (!message.is_retrying() || orders_retries_by_time(retention));
+        let was_due = message.wait.filter(|_| has_time).map(|it| it.delay.ended_at(now));
+        self.place(name, Deferred { wait, was_due, ..message }, step);
         Ok(true)
     }
 
