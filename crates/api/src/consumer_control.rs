@@ -8,6 +8,12 @@ use bytes::Bytes;
 
 use crate::message::DELAY_MS_MAX;
 
+/// Deliveries stop counting against a rate when their worker has sent no report for this long.
+pub const LAPSE_AFTER_MS: u64 = 2000;
+/// For this long after it has sent a reservation that is accepted, a worker may start deliveries that
+/// count against a rate. The rest of [`LAPSE_AFTER_MS`] allows for clocks that drift.
+pub const RESERVATION_VALID_MS: u64 = 1500;
+
 /// The largest value of a limit.
 const LIMIT_MAX: u64 = 1_000_000_000;
 /// The shortest period of a rate, milliseconds.

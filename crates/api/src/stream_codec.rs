@@ -27,6 +27,7 @@ const JOIN_BY_KEY: u8 = 2;
 const JOIN_TRIES: u8 = 4;
 const JOIN_HOLD: u8 = 8;
 const JOIN_REPORTS: u8 = 16;
+const JOIN_MAY_LAPSE: u8 = 32;
 
 codec!(handwritten StreamOptions, NewMessage);
 codec! { struct Message { offset, appended_at, delay_ms, subject, key, body, headers } }
@@ -122,7 +123,8 @@ impl Field for JoinOp {
             | flag(self.by_key, JOIN_BY_KEY)
             | flag(self.tries.is_some(), JOIN_TRIES)
             | flag(self.hold_ms.is_some(), JOIN_HOLD)
-            | flag(self.reports, JOIN_REPORTS));
+            | flag(self.reports, JOIN_REPORTS)
+            | flag(self.may_lapse, JOIN_MAY_LAPSE));
         w.bytes(&self.stream).bytes(&self.consumer);
         self.worker.encode(w);
         w.varint(self.prefetch);
@@ -132,7 +134,8 @@ impl Field for JoinOp {
     }
 
     fn read_field(r: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
-        let known = JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD | JOIN_REPORTS;
+        let known =
+            JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD | JOIN_REPORTS | JOIN_MAY_LAPSE;
         let flags = r.flags("join flags", known)?;
         let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
         let (worker, prefetch) = (Worker::decode(r)?, r.varint("prefetch")?);
@@ -147,6 +150,7 @@ impl Field for JoinOp {
             tries: number(JOIN_TRIES, "tries")?,
             hold_ms: number(JOIN_HOLD, "hold")?,
             reports: flags & JOIN_REPORTS != 0,
+            may_lapse: flags & JOIN_MAY_LAPSE != 0,
         })
     }
 }

@@ -119,6 +119,9 @@ pub struct JoinOp {
     /// Whether the worker sends a [`WorkerReport`] about the messages that its program gets.
     /// Otherwise the program counts as having each message from its assignment on. Since format 4.
     pub reports: bool,
+    /// With `reports`: the worker reserves the deliveries that count against a rate, so they may
+    /// lapse while it is silent (STREAM-17). Since format 6.
+    pub may_lapse: bool,
 }
 
 /// What a worker's program has received. A program gets its deliveries in the order of their tokens.

@@ -319,6 +319,8 @@ features! {
         RefusalPlaces = "places of refusals",
         /// A message that waits for a retry is deferred, and messages come in the order of their times.
         DeferredRetries = "deferred retries",
+        /// The deliveries of a worker that does not report them stop counting against a rate.
+        LapsedDeliveries = "lapsed deliveries",
     }
 }
 

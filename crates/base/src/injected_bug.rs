@@ -183,6 +183,8 @@ bugs! {
     InProgressLimitExceeded,
     /// A new leader forgets the deliveries that count against a consumer's rate (STREAM-16).
     RateForgottenByNewLeader,
+    /// A dead worker keeps its part of a rate until its lease ends (STREAM-17).
+    DeadWorkerKeepsRate,
     /// A step of a schedule is applied although the schedule has changed since (SCHEDULE-1).
     OccurrenceRepeated,
     /// Of the occurrences that an election has held up, only the latest is published (SCHEDULE-2).

@@ -204,6 +204,7 @@ fn wants_controls(options: &Options) -> bool {
             InjectedBug::PauseIgnored
                 | InjectedBug::InProgressLimitExceeded
                 | InjectedBug::RateForgottenByNewLeader
+                | InjectedBug::DeadWorkerKeepsRate
                 | InjectedBug::OccurrenceRepeated
                 | InjectedBug::LateOccurrenceLost
                 | InjectedBug::ScheduleStopsAfterWrongClock

@@ -163,7 +163,10 @@ impl StreamOp {
             Self::Join(join) => Description {
                 lease: Some(join.worker.lease),
                 attaches_to_lease: true,
-                extension: join.reports.then_some(Feature::WorkerReports),
+                extension: match join.may_lapse {
+                    true => Some(Feature::LapsedDeliveries),
+                    false => join.reports.then_some(Feature::WorkerReports),
+                },
                 takes_memory: true,
                 ..read_write(Space::Grows)
             },

@@ -48,6 +48,8 @@ const RESPONSE_BYTES: u32 = 1 << 20;
 const RESERVED_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most unacknowledged messages that a shard allows a worker.
 const PREFETCH_MAX: u64 = 1024;
+/// A delivery that was reserved twice does not lapse, so a worker with a slow link can start it.
+const RESERVATIONS_MAX: u32 = 2;
 
 /// Configures a [`Consumer`].
 #[derive(Clone)]
@@ -246,6 +248,7 @@ impl ConsumerBuilder {
                 tries: self.tries,
                 hold_ms: self.hold_ms(),
                 reports,
+                may_lapse: keyspace.client().catalog().format().has(Feature::LapsedDeliveries),
             });
             // The tokens of its deliveries mean other messages in a later keyspace of this name.
             let stream = self.stream.bound_to(session.keyspace());
@@ -453,6 +456,7 @@ struct First {
     received: Received,
     waits_since: Option<Instant>,
     reservation: Option<JoinHandle<Result<(), Failure>>>,
+    reservations_sent: u32,
 }
 
 /// The worker in an ordinary stream, or in one partition. It leaves when it is dropped.
@@ -489,12 +493,19 @@ impl Consumer {
 
     async fn next_delivery(&mut self) -> Result<Option<Delivery>, Failure> {
         loop {
-            let Some(First { received, waits_since, reservation }) = &mut self.first else {
+            let Some(First { received, waits_since, reservation, reservations_sent }) =
+                &mut self.first
+            else {
                 let _asking = self.away_since.asking();
                 let Some(received) = self.receiver.next().await? else {
                     return Ok(None);
                 };
-                self.first = Some(First { received, waits_since: None, reservation: None });
+                self.first = Some(First {
+                    received,
+                    waits_since: None,
+                    reservation: None,
+                    reservations_sent: 0,
+                });
                 continue;
             };
             if let Some(task) = reservation {
@@ -508,14 +519,19 @@ impl Consumer {
             if !is_lost() {
                 self.isolation.admit(given, waits_since).await;
             }
+            let may_exceed_rate = given.is_rate_limited
+                && *reservations_sent < RESERVATIONS_MAX
+                && membership.may_have_lapsed();
             if is_lost() {
                 self.first = None;
-            } else if membership
-                .progress()
-                .try_start(given.token, given.is_suspect && membership.reports)
+            } else if !may_exceed_rate
+                && membership
+                    .progress()
+                    .try_start(given.token, given.is_suspect && membership.reports)
             {
                 return Ok(self.first.take().map(|first| self.hand_out(first.received)));
             } else {
+                *reservations_sent += 1;
                 // A task, so that it goes on if this call is cancelled.
                 *reservation = Some(tokio::spawn(Arc::clone(membership).reserve(given.token)));
             }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_api::consumer_control::RESERVATION_VALID_MS;
 use atoll_api::{StreamOp, Token, Worker, WorkerReport, WorkerState};
 use atoll_base::{Code, Failure, Retry};
 use bytes::Bytes;
@@ -63,6 +64,8 @@ pub(super) struct Membership {
     has_ended: AtomicBool,
     /// Whether the program has got a delivery that counts against a rate.
     is_rate_limited: AtomicBool,
+    /// When the last accepted reservation was first sent.
+    reserved_at: Mutex<Option<Instant>>,
 }
 
 /// A worker that may have joined. Dropping it removes the worker (HOLD-4).
@@ -104,6 +107,7 @@ impl Membership {
             fetched,
             has_ended,
             is_rate_limited,
+            reserved_at: Mutex::new(None),
         }
     }
 
@@ -185,10 +189,25 @@ impl Membership {
         tokio::spawn(Arc::clone(self).report_started());
     }
 
+    /// Whether deliveries may have stopped counting against the consumer's rate (STREAM-17).
+    pub(super) fn may_have_lapsed(&self) -> bool {
+        let valid_for = Duration::from_millis(RESERVATION_VALID_MS);
+        self.reports && self.reserved_at().is_none_or(|at| at.elapsed() >= valid_for)
+    }
+
+    fn reserved_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.reserved_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Reserves a delivery for the program, or skips it if the worker has lost it.
     pub(super) async fn reserve(self: Arc<Self>, token: Token) -> Result<(), Failure> {
         let report = self.progress().report(WorkerState::Reserving(token));
+        let sent_at = Instant::now();
         match self.send(report).await {
+            Ok(()) => {
+                *self.reserved_at() = Some(sent_at);
+                Ok(())
+            }
             Err(failure)
                 if self.is_over()
                     || matches!(failure.code, Code::PreconditionFailed | Code::NotFound) =>

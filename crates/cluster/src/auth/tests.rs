@@ -234,8 +234,18 @@ fn joining_a_consumer_needs_read_and_write() {
     let (stream, consumer, worker) =
         ("a".into(), "c".into(), Worker { lease: LeaseId(1), number: 1 });
     let (prefetch, from, by_key, tries, hold_ms) = Default::default();
-    let join =
-        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+        may_lapse: false,
+    };
     let op = Op::Stream(StreamOp::Join(join));
     for action in Action::ALL {
         // Only the check of the worker's lease remains.

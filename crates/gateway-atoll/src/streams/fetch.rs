@@ -288,6 +288,7 @@ impl Fetch {
             tries: join.tries,
             hold_ms: join.hold_ms,
             reports: true,
+            may_lapse: part.keyspace().client().catalog().format().has(Feature::LapsedDeliveries),
         };
         let joined = part.apply(StreamOp::Join(op)).await;
         if joined.as_ref().is_err_and(|failure| failure.happened == Happened::No) {

@@ -412,6 +412,7 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
         tries,
         hold_ms,
         reports: false,
+        may_lapse: false,
     };
     let messages = vec![NewMessage { delay_ms: 20_000, ..NewMessage::default() }];
     shard.0.clock_ahead_ms = 86_400_000;
@@ -457,6 +458,7 @@ fn transaction_of_acks_does_not_wait_for_a_locked_message() {
         tries,
         hold_ms,
         reports: false,
+        may_lapse: false,
     };
     for op in [
         StreamOp::Create { stream: key("jobs"), options: StreamOptions::default() },

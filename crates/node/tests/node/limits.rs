@@ -321,6 +321,7 @@ fn join(user: User, consumer: u64, number: u64) -> RequestBody {
         tries: None,
         hold_ms: None,
         reports: false,
+        may_lapse: false,
     };
     command(user, Op::Stream(StreamOp::Join(join)))
 }

@@ -1,6 +1,6 @@
 //! Checker of a consumer's pause and limits, and of a schedule, as programs see them.
 //!
-//! Source: the invariants STREAM-15, STREAM-16, SCHEDULE-1 and SCHEDULE-2 of
+//! Source: the invariants STREAM-15 to STREAM-17, SCHEDULE-1 and SCHEDULE-2 of
 //! `atoll_state_machine::stream`.
 
 use std::collections::BTreeSet;
@@ -16,6 +16,12 @@ pub const IN_PROGRESS_MAX: u64 = 2;
 pub const DELIVERIES_MAX: u64 = 5;
 /// The period of the rate.
 pub const PERIOD: Duration = Duration::from_millis(1500);
+/// At the end of a run, the rate is one delivery in this time.
+pub const PACE: Duration = Duration::from_secs(1);
+/// The pace is measured over so many intervals. Each worker has a turn within them.
+const PACE_INTERVALS: u32 = 5;
+/// How long the workers may take to reach their pace.
+const PACE_BOUND: Duration = Duration::from_secs(22);
 
 /// What the programs of one consumer have got.
 #[derive(Default, Debug)]
@@ -48,6 +54,21 @@ impl Received {
     #[must_use]
     pub fn count(&self) -> usize {
         self.times.len()
+    }
+
+    /// Returns whether programs have reached half of the allowed pace since a worker has died.
+    ///
+    /// # Errors
+    /// If their time for that is over.
+    pub fn check_pace(&self, died_at: Time, now: Time) -> Result<bool, Violation> {
+        let times = &self.times[self.times.partition_point(|time| *time < died_at)..];
+        let last = PACE_INTERVALS as usize;
+        let is_quick = |times: &[Time]| times[last].since(times[0]) <= PACE * 2 * PACE_INTERVALS;
+        let has_pace = times.windows(last + 1).any(is_quick);
+        require(has_pace || now.since(died_at) < PACE_BOUND, "limits", || {
+            format!("the pace is below half of the rate after a crash: {times:?} (STREAM-17)")
+        })?;
+        Ok(has_pace)
     }
 
     /// Checks the rate in the periods that end before `until`.

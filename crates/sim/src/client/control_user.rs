@@ -1,10 +1,11 @@
 //! Simulated users of a stream with a schedule, whose consumer has limits and is paused now and
 //! then. Its workers take their time to start and to report a message, and sometimes crash.
+//! At the end one of them dies while its lease goes on, and the others must keep an even pace.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_api::consumer_control::ConsumerLimits;
+use atoll_api::consumer_control::{ConsumerLimits, RESERVATION_VALID_MS};
 use atoll_api::control_op::ControlOp;
 use atoll_api::schedule::{DUE_HEADER, Schedule};
 use atoll_api::{
@@ -23,7 +24,7 @@ use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::controls::{
-    DELIVERIES_MAX, IN_PROGRESS_MAX, PERIOD, Received, check_occurrences, check_pause,
+    DELIVERIES_MAX, IN_PROGRESS_MAX, PACE, PERIOD, Received, check_occurrences, check_pause,
 };
 use crate::history::KeyNumber;
 use crate::value::{LISTED, encode_key};
@@ -52,6 +53,10 @@ enum Stage {
     AwaitProgress(Option<(u64, usize)>),
     ReadMessages,
     ReadSkipped,
+    LimitPace,
+    Refill,
+    /// The first worker has been dead since this time.
+    AwaitPace(Time),
     Delete,
     Done,
 }
@@ -64,6 +69,8 @@ enum Work {
     Join,
     Fetch,
     Start,
+    /// With the time at which the reservation was sent.
+    Reserve(Time),
     Report(Delivery),
     Ack(Delivery),
     /// The worker has crashed. This stands for the expiry of its lease.
@@ -76,6 +83,31 @@ struct Member {
     lease: Option<LeaseId>,
     fetched: VecDeque<Delivery>,
     after: Token,
+    reports: u64,
+    /// Until then it may start deliveries without another reservation.
+    reserved_until: Time,
+    /// The reservations since its last fetch.
+    reservations: u32,
+}
+
+impl Member {
+    fn report(
+        &mut self,
+        stream: Bytes,
+        worker: Worker,
+        started: Token,
+        state: WorkerState,
+    ) -> StreamOp {
+        self.reports += 1;
+        StreamOp::Report(WorkerReport {
+            stream,
+            consumer: NAME,
+            worker,
+            number: self.reports,
+            started,
+            state,
+        })
+    }
 }
 
 /// The users of one stream with controls.
@@ -131,7 +163,10 @@ impl ControlUser {
                 let limits = ConsumerLimits::default().in_progress(IN_PROGRESS_MAX);
                 control(ControlOp::Limit(limits.rate(DELIVERIES_MAX, PERIOD)))
             }
-            Stage::Publish => {
+            Stage::LimitPace => {
+                control(ControlOp::Limit(ConsumerLimits::default().in_progress(0).rate(1, PACE)))
+            }
+            Stage::Publish | Stage::Refill => {
                 let messages = vec![NewMessage::default(); 60];
                 command(Op::Stream(StreamOp::Publish { stream, messages }))
             }
@@ -143,7 +178,7 @@ impl ControlUser {
                 without_deferred: true,
             }),
             Stage::Resume => control(ControlOp::Resume),
-            Stage::AwaitProgress(_) | Stage::ReadSkipped => {
+            Stage::AwaitProgress(_) | Stage::ReadSkipped | Stage::AwaitPace(_) => {
                 RequestBody::Stream(StreamQuery::Controls { stream, only: None })
             }
             Stage::ReadMessages => {
@@ -206,11 +241,27 @@ impl ControlUser {
                 let skipped = it.schedules.iter().map(|it| it.skipped).sum();
                 self.check_schedule(skipped, ctx);
                 self.check_rate(ctx);
-                Stage::Delete
+                Stage::LimitPace
+            }
+            (Stage::LimitPace, _) => Stage::Refill,
+            (Stage::Refill, _) => Stage::AwaitPace(ctx.fabric.now()),
+            (Stage::AwaitPace(since), ResponseBody::Stream(StreamQueryResponse::Controls(it))) => {
+                // A pause that has timed out may have been applied by now.
+                let is_paused = it.consumers.iter().any(|it| it.is_paused);
+                if is_paused { Stage::Delete } else { self.await_pace(since, ctx) }
             }
             (Stage::Delete, _) => Stage::Done,
             (stage, _) => stage,
         }
+    }
+
+    fn await_pace(&self, since: Time, ctx: &mut ClientContext<'_>) -> Stage {
+        let checked = self.received.check_pace(since, ctx.fabric.now());
+        if matches!(checked, Ok(false)) {
+            return Stage::AwaitPace(since);
+        }
+        ctx.record.note(checked.map(drop));
+        Stage::Delete
     }
 
     fn has_long_grace(&self) -> bool {
@@ -273,13 +324,14 @@ impl ControlUser {
                 tries: Some(0),
                 hold_ms: None,
                 reports: true,
+                may_lapse: true,
             }),
             Work::Fetch => {
                 let query =
                     StreamQuery::Deliveries { stream, consumer, worker, after: member.after };
                 return Some(RequestBody::Stream(query));
             }
-            Work::Start => {
+            Work::Start if ctx.fabric.now() < member.reserved_until => {
                 let delivery = member.fetched.pop_front()?;
                 ctx.record
                     .note(self.received.on_received(delivery.message.offset, ctx.fabric.now()));
@@ -287,14 +339,16 @@ impl ControlUser {
                     if self.rng.chance(1, 2) { Work::Report } else { Work::Ack }(delivery);
                 return None;
             }
-            Work::Report(delivery) => StreamOp::Report(WorkerReport {
-                stream,
-                consumer,
-                worker,
-                number: delivery.token.0,
-                started: delivery.token,
-                state: WorkerState::Asking,
-            }),
+            Work::Start | Work::Reserve(_) => {
+                let token = member.fetched.front()?.token;
+                member.work = Work::Reserve(ctx.fabric.now());
+                member.reservations += 1;
+                member.report(stream, worker, Token(0), WorkerState::Reserving(token))
+            }
+            Work::Report(delivery) => {
+                let started = delivery.token;
+                member.report(stream, worker, started, WorkerState::Asking)
+            }
             Work::Ack(Delivery { token, message, .. }) => {
                 self.received.on_finished(message.offset);
                 StreamOp::Ack(DeliveryId {
@@ -334,6 +388,14 @@ impl ControlUser {
                 member.fetched.extend(all);
                 Work::Start
             }
+            (Work::Reserve(sent_at), Ok(_)) => {
+                member.reserved_until = sent_at.after(Duration::from_millis(RESERVATION_VALID_MS));
+                Work::Start
+            }
+            (Work::Reserve(_), Err(it)) if it.code == Code::PreconditionFailed => {
+                member.fetched.pop_front();
+                Work::Start
+            }
             (Work::Report(delivery), Ok(_)) => Work::Ack(delivery),
             (Work::Join | Work::Ack(_), Ok(_)) => Work::Start,
             // An earlier attempt was applied.
@@ -342,6 +404,7 @@ impl ControlUser {
         };
         if matches!(member.work, Work::Start) && member.fetched.is_empty() {
             member.work = Work::Fetch;
+            member.reservations = 0;
         }
     }
 
@@ -349,6 +412,10 @@ impl ControlUser {
         let request = match (slot, self.stage) {
             (0, _) => self.operator_request(),
             (_, Stage::Delete | Stage::Done) => return,
+            // A delivery that was reserved twice does not lapse.
+            (1, Stage::AwaitPace(_)) if self.members[slot].reservations < 2 => {
+                return self.crash(slot);
+            }
             // A worker joins only a consumer that has its limits.
             (_, Stage::Create | Stage::Limit) => None,
             _ => self.worker_request(slot, ctx),

@@ -178,6 +178,7 @@ impl TimeUser {
             tries: Some(0),
             hold_ms: None,
             reports: false,
+            may_lapse: false,
         };
         Some((Job::Join, command(Op::Stream(StreamOp::Join(join)))))
     }

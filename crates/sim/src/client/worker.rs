@@ -257,6 +257,7 @@ impl StreamUsers {
                 tries: Some(TRIES),
                 hold_ms: member.reports.then_some(HOLD_MS),
                 reports: member.reports,
+                may_lapse: false,
             };
             let body = Self::stream_command(StreamOp::Join(join));
             return self.begin(slot, (at, Job::Join), body, ctx);

@@ -267,6 +267,11 @@ fn exceeded_limits_of_a_consumer_are_caught() {
 }
 
 #[test]
+fn dead_worker_that_stops_a_queue_is_caught() {
+    is_caught(InjectedBug::DeadWorkerKeepsRate, &["limits: the pace"]);
+}
+
+#[test]
 fn doubled_and_lost_occurrences_are_caught() {
     is_caught(InjectedBug::OccurrenceRepeated, &["schedules"]);
     is_caught(InjectedBug::LateOccurrenceLost, &["schedules"]);

@@ -314,6 +314,7 @@ fn messages_that_joins_read_count_against_the_budget_of_an_entry() {
             tries: Some(0),
             hold_ms: None,
             reports: false,
+            may_lapse: false,
         }))
     };
     check_entry(&preparation, (0..20).map(join).collect(), 16);

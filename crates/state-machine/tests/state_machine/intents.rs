@@ -274,8 +274,18 @@ fn with_delivery() -> (Replica, DeliveryId) {
     run(&mut replica, Op::Stream(StreamOp::Create { stream: JOBS, options }));
     let (stream, consumer, worker, prefetch) = (JOBS, JOBS, WORKER, 1);
     let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join =
-        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+        may_lapse: false,
+    };
     run(&mut replica, Op::Stream(StreamOp::Join(join)));
     run(&mut replica, publish(NewMessage { id: Some("first".into()), ..NewMessage::default() }));
     let held =

@@ -204,6 +204,7 @@ fn workers_of_one_user_leave_open_messages_to_others() {
             tries: Some(0),
             hold_ms: None,
             reports: false,
+            may_lapse: false,
         }))
     };
     let admits = |shard: &Replica, user: u64, number| {

@@ -17,8 +17,18 @@ fn with_worker(by_key: bool) -> Replica {
     let mut replica = Replica::new(MachineLimits::default());
     let (stream, consumer, worker, prefetch) = (NAME, NAME, WORKER, 200);
     let (from, tries, hold_ms) = (None, None, None);
-    let join =
-        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+        may_lapse: false,
+    };
     for op in [
         Op::Lease(LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5_000, lock_delay_ms: 0 }),
         Op::Stream(StreamOp::Create { stream: NAME, options: StreamOptions::default() }),

@@ -38,6 +38,7 @@ fn command(rng: &mut Rng, timers: &[Effect]) -> Op {
                 tries,
                 hold_ms,
                 reports: false,
+                may_lapse: false,
             })
         }
         (8, _) => StreamOp::Leave { stream, consumer, worker },

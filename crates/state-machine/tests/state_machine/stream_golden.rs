@@ -55,6 +55,7 @@ fn join() -> JoinOp {
         tries: None,
         hold_ms: None,
         reports: false,
+        may_lapse: false,
     }
 }
 

@@ -101,6 +101,7 @@ impl Shard {
             tries,
             hold_ms,
             reports: false,
+            may_lapse: false,
         };
         self.run(StreamOp::Join(join)).unwrap();
     }
@@ -327,8 +328,18 @@ fn redrive_loses_nothing_and_takes_nothing_from_a_worker() {
 
     let (stream, consumer, worker) = (Bytes::from("jobs.dead"), Bytes::from("d"), WORKER);
     let (prefetch, from, by_key, tries, hold_ms) = (1, None, false, None, None);
-    let join =
-        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+        may_lapse: false,
+    };
     shard.run(StreamOp::Join(join.clone())).unwrap();
     assert_eq!(shard.redrive(9), Err(Code::PreconditionFailed));
     shard.run(StreamOp::Leave { stream: join.stream, consumer: join.consumer, worker }).unwrap();

@@ -195,6 +195,7 @@ impl World {
             tries: Some(TRIES),
             hold_ms: None,
             reports: false,
+            may_lapse: false,
         };
         let kept = self.kept(&stream);
         if self.stream(StreamOp::Join(join)).is_ok() {
@@ -462,8 +463,18 @@ fn transaction_acknowledges_publishes_and_writes_at_once_or_not_at_all() {
     let worker = Worker { lease: LeaseId(1), number: 1 };
     let (stream, consumer, prefetch) = (WORK, PLAIN, 1);
     let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join =
-        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+        may_lapse: false,
+    };
     world.stream(StreamOp::Join(join)).unwrap();
     let job = NewMessage { body: Bytes::from("job"), ..NewMessage::default() };
     world.stream(StreamOp::Publish { stream: WORK, messages: vec![job] }).unwrap();

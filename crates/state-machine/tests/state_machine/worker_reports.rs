@@ -46,8 +46,18 @@ impl Shard {
     fn join(&mut self, number: u64, prefetch: u64) {
         let (stream, consumer, worker) = (JOBS, CONSUMER, worker(number));
         let (from, by_key, tries, hold_ms, reports) = (None, false, None, Some(500), true);
-        let join =
-            JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports };
+        let join = JoinOp {
+            stream,
+            consumer,
+            worker,
+            prefetch,
+            from,
+            by_key,
+            tries,
+            hold_ms,
+            reports,
+            may_lapse: false,
+        };
         self.run(StreamOp::Join(join)).unwrap();
     }
 

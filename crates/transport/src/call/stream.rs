@@ -176,6 +176,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
             tries: join.tries,
             hold_ms: join.hold_ms,
             reports: false,
+            may_lapse: false,
         }),
         Command::Leave(leave) => StreamOp::Leave {
             stream: leave.stream,
@@ -224,7 +225,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             let messages = messages.into_iter().map(encode_new_message).collect();
             Command::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
         }
-        StreamOp::Join(join) if !join.reports => Command::Join(pb::StreamJoin {
+        StreamOp::Join(join) if !join.reports && !join.may_lapse => Command::Join(pb::StreamJoin {
             keyspace,
             stream: join.stream,
             consumer: join.consumer,

@@ -177,6 +177,7 @@ fn join(scene: &mut Scene) {
         tries: None,
         hold_ms: None,
         reports: false,
+        may_lapse: false,
     })));
 }
 

@@ -3,6 +3,7 @@
 
 mod assign;
 mod deferral;
+mod lapse;
 mod sent;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,9 +107,9 @@ impl Member {
         later.map(|(token, offset)| (*token, *offset))
     }
 
-    /// Its deliveries that its program is not known to have received.
+    /// Its deliveries that its program is not known to have received, and that have not lapsed.
     pub(crate) fn unreported_count(&self) -> u64 {
-        self.held_after(self.progress.started).count() as u64
+        self.unreported().count() as u64
     }
 
     /// Whether messages wait at it that a report of being busy would free.
@@ -164,7 +165,8 @@ pub(crate) struct Consumer {
     places: BTreeMap<Worker, u64>,
     /// The sum of the prefetch limits of its workers.
     pub(super) prefetch: u64,
-    /// Workers that are below their prefetch limit and not busy, as `(messages held, place)`.
+    /// Workers that are below their prefetch limit, are not busy and have no lapsed delivery, as
+    /// `(messages held, place)`.
     free: BTreeSet<(usize, u64)>,
     /// The first waiting message of each busy worker.
     waiting_at_busy: BTreeSet<u64>,
@@ -246,7 +248,10 @@ impl Consumer {
         self.prefetch = self.prefetch.saturating_sub(member.prefetch);
         change(member);
         self.prefetch = self.prefetch.saturating_add(member.prefetch);
-        if (member.held.len() as u64) < member.prefetch && !member.progress.is_busy {
+        if (member.held.len() as u64) < member.prefetch
+            && !member.progress.is_busy
+            && member.lapsed().next().is_none()
+        {
             self.free.insert((member.held.len(), place));
         }
         self.waiting_at_busy.extend(member.first_waiting());

@@ -8,7 +8,8 @@
 //! it, so that the next crash does count.
 
 use atoll_api::{Token, WorkerReport, WorkerState};
-use atoll_base::injected_bug;
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Term, Timestamp, injected_bug};
 
 /// What a worker has reported.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -21,6 +22,58 @@ pub(crate) struct Progress {
     pub(crate) report: u64,
     /// See [`WorkerState::Busy`].
     pub(crate) is_busy: bool,
+    pub(crate) silence: Silence,
+}
+
+/// How long a consumer with a rate waits for a worker's report (STREAM-17). Since format 6.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Silence {
+    /// When its unreported deliveries lapse, by the clock of the leader of this term.
+    pub(crate) deadline: Option<(Timestamp, Term)>,
+    /// The unreported deliveries up to this token have lapsed.
+    pub(crate) lapsed: Token,
+    /// Its last reservation lets it start deliveries until this time at most.
+    pub(crate) may_start_until: Timestamp,
+    /// How often the wait is doubled, so that slow workers don't lose every delivery to each other.
+    pub(crate) doublings: u8,
+    /// False for a worker of an earlier release, which starts deliveries without a reservation.
+    pub(crate) may_lapse: bool,
+    /// The number of the report with its last accepted reservation.
+    pub(crate) reservation: u64,
+    /// Nothing lapses while this delivery is unreported.
+    pub(crate) reserved_twice: Token,
+}
+
+impl Silence {
+    pub(crate) const NONE: Self = Self {
+        deadline: None,
+        lapsed: Token(0),
+        may_start_until: Timestamp(0),
+        doublings: 0,
+        may_lapse: false,
+        reservation: 0,
+        reserved_twice: Token(0),
+    };
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        w.optional(self.deadline, |w, (at, term)| w.varint(at.0).varint(term.0));
+        w.varint(self.lapsed.0).varint(self.may_start_until.0).u8(self.doublings);
+        w.u8(u8::from(self.may_lapse)).varint(self.reservation).varint(self.reserved_twice.0);
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            deadline: r.optional("deadline of a report", |r, what| {
+                Ok((Timestamp(r.varint(what)?), Term(r.varint(what)?)))
+            })?,
+            lapsed: Token(r.varint("lapsed token")?),
+            may_start_until: Timestamp(r.varint("end of a reservation")?),
+            doublings: r.u8("doublings of a wait")?,
+            may_lapse: r.bool("whether deliveries may lapse")?,
+            reservation: r.varint("number of a reservation")?,
+            reserved_twice: Token(r.varint("token that was reserved twice")?),
+        })
+    }
 }
 
 /// What a crash means for one of the worker's messages.
@@ -36,10 +89,19 @@ pub(crate) enum AtCrash {
 
 impl Progress {
     /// That of a worker without reports, whose program counts as having all of its messages.
-    pub(crate) const WITHOUT_REPORTS: Self =
-        Self { started: Token(u64::MAX), reserved: Token(u64::MAX), report: 0, is_busy: false };
+    pub(crate) const WITHOUT_REPORTS: Self = Self {
+        started: Token(u64::MAX),
+        reserved: Token(u64::MAX),
+        report: 0,
+        is_busy: false,
+        silence: Silence::NONE,
+    };
 
     pub(crate) fn apply(&mut self, report: &WorkerReport) {
+        self.silence.deadline = None;
+        if report.started > self.started {
+            self.silence.doublings = self.silence.doublings.saturating_sub(1);
+        }
         self.started = self.started.max(report.started);
         self.reserved = self.reserved.max(self.started);
         if let WorkerState::Reserving(token) = report.state {
@@ -59,5 +121,28 @@ impl Progress {
         } else {
             AtCrash::Waiting
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_has_golden_bytes() {
+        let silence = Silence {
+            deadline: Some((Timestamp(9), Term(3))),
+            lapsed: Token(4),
+            may_start_until: Timestamp(5),
+            doublings: 2,
+            may_lapse: true,
+            reservation: 6,
+            reserved_twice: Token(7),
+        };
+        let mut w = Writer::default();
+        silence.encode(&mut w);
+        let bytes = w.finish();
+        assert_eq!(bytes, [1, 9, 3, 4, 5, 2, 1, 6, 7]);
+        assert_eq!(Silence::decode(&mut Reader::new(bytes.into())), Ok(silence));
     }
 }

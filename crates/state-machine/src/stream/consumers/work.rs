@@ -6,8 +6,8 @@ use atoll_api::control_op::{ControlId, ControlKind};
 use atoll_api::pull_op::Keep;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
-    dead_letters_of, is_dead_letters,
+    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Token, Worker, WorkerReport,
+    WorkerState, dead_letters_of, is_dead_letters,
 };
 use atoll_base::{Code, Feature, LeaseId};
 use bytes::Bytes;
@@ -123,7 +123,9 @@ impl StreamTable {
         let found = self.consumer_mut(&name, &consumer)?;
         found.tries = tries;
         found.hold_ms = join.hold_ms.unwrap_or(found.hold_ms);
-        let progress = if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
+        let mut progress =
+            if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
+        progress.silence.may_lapse = join.reports && join.may_lapse;
         found.join((worker, prefetch, progress), place);
         self.by_lease.entry(worker.lease).or_default().insert((
             name.clone(),
@@ -210,12 +212,14 @@ impl StreamTable {
         let WorkerReport { stream, consumer, worker, state, .. } = report;
         let found = self.consumer_mut(stream, consumer)?;
         let member = found.member(*worker).ok_or_else(|| not_joined(stream, consumer, *worker))?;
-        if let WorkerState::Reserving(token) = state
-            && !member.held.contains_key(token)
-        {
-            let text = format!("no message of {} is held with token {token}", text(stream));
-            return refuse(Code::PreconditionFailed, text);
+        if let WorkerState::Reserving(token) = state {
+            let is_held = member.held.contains_key(token);
+            if !is_held || !self.reserve(report, *token, step)? {
+                let text = format!("no message of {} is held with token {token}", text(stream));
+                return refuse(Code::PreconditionFailed, text);
+            }
         }
+        let found = self.consumer_mut(stream, consumer)?;
         let (started, hold_ms) = (found.report(report), found.hold_ms);
         if *state == WorkerState::Crashed {
             self.crash(stream, consumer, *worker, step);
@@ -227,6 +231,27 @@ impl StreamTable {
             }
         }
         Ok(self.deliver(stream, consumer, step)?)
+    }
+
+    /// Returns whether the consumer's rate lets a worker keep the delivery that it reserves. A worker
+    /// forgets a delivery whose reservation is refused, so that refusal also takes the delivery back.
+    fn reserve(
+        &mut self,
+        report: &WorkerReport,
+        token: Token,
+        step: &mut Step<'_, '_>,
+    ) -> Result<bool, Stop> {
+        let stream = self.live_mut(&report.stream)?;
+        if step.counters.rules.has(Feature::LapsedDeliveries)
+            && let Some(limits) = stream.controls.consumers.get_mut(&report.consumer)
+            && limits.rate.is_some()
+            && let Some(found) = stream.consumers.get_mut(&report.consumer)
+            && !found.reserve(report, token, limits, step)
+        {
+            self.deliver(&report.stream, &report.consumer, step)?;
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Refuses a token that is not that of the current delivery (STREAM-3).
@@ -421,6 +446,7 @@ impl StreamTable {
         let allowance = limits.as_mut().map_or(i64::MAX, |limits| {
             if limits.rate.is_some() {
                 limits.before_assignment(found.unreported_count(), now, step.term);
+                found.await_reports(limits, step);
             }
             limits.allowance(found.held_count())
         });
@@ -429,6 +455,7 @@ impl StreamTable {
         if let Some(limits) = limits.filter(|_| has_rate) {
             let started = given.iter().filter(|it| it.is_started).count() as u64;
             limits.after_assignment(found.unreported_count(), started, now);
+            found.await_reports(limits, step);
         }
         if stream.controls.is_over_limit(consumer, found) {
             step.effects.extend(requests_to_give_back(name, consumer, found));

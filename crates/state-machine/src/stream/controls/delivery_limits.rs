@@ -113,6 +113,24 @@ impl DeliveryLimits {
         self.unreported = self.unreported.saturating_sub(unreported);
     }
 
+    /// Frees unreported deliveries. A program may have received them until `started_until`.
+    pub(crate) fn lapse(&mut self, count: u64, started_until: Timestamp, now: Timestamp) {
+        self.give_back(count);
+        let at = started_until.0.saturating_add(LEADER_SKEW_MS).min(now.0);
+        if self.end_of_period(self.round_up(at)) > now.0 {
+            self.add_received(at, count);
+        }
+    }
+
+    /// Counts lapsed deliveries as unreported, if the rate has room for them.
+    pub(crate) fn try_count_again(&mut self, count: u64) -> bool {
+        let fits = self.rate.is_some_and(|it| self.used().saturating_add(count) <= it.deliveries);
+        if fits {
+            self.unreported += count;
+        }
+        fits
+    }
+
     fn add_received(&mut self, time: u64, count: u64) {
         let at = self.round_up(time);
         match self.received.last_mut() {

@@ -8,6 +8,8 @@
 //!   the limit of messages in progress.
 //! - **STREAM-16** In no period do the programs of a consumer receive more messages than its rate
 //!   allows.
+//! - **STREAM-17** By the rules of format 6, a silent worker keeps its part of a rate for only a
+//!   few seconds beyond one period.
 //! - **SCHEDULE-1** A schedule publishes at most one message for a time. The message is appended in
 //!   the entry that marks the time as used.
 //! - **SCHEDULE-2** An occurrence is left out only by the schedule's `missed` or `overlap`.

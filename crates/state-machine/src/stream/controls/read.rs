@@ -67,7 +67,11 @@ impl StateMachine {
     /// When the leader must propose `Wake` for a consumer.
     #[must_use]
     pub fn next_wake(&self, id: &ControlId, now: Timestamp) -> Option<Timestamp> {
-        self.streams.live(&id.stream).ok()?.controls.consumers.get(&id.name)?.next_due(now)
+        let stream = self.streams.live(&id.stream).ok()?;
+        let limits = stream.controls.consumers.get(&id.name)?;
+        let with_rate = stream.consumers.get(&id.name).filter(|_| limits.rate.is_some());
+        let lapse = with_rate.and_then(|it| it.next_lapse(now));
+        limits.next_due(now).into_iter().chain(lapse).min()
     }
 
     /// The next due time of a consumer that has retries. A `Wake` at that time keeps a short backoff

@@ -21,7 +21,7 @@ use crate::keys::{self, Scope, Span};
 use crate::shares::{read_head, write_head};
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, Open, State};
-use crate::stream::consumers::progress::Progress;
+use crate::stream::consumers::progress::{Progress, Silence};
 use crate::stream::jetstream::pull_state::PullState;
 use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
 
@@ -302,8 +302,11 @@ pub(crate) fn encode_member(member: &Member) -> Vec<u8> {
     member.worker.encode(w.u8(if reports { VERSION_REPORTING_WORKER } else { VERSION }));
     w.varint(member.prefetch);
     if reports {
-        let Progress { started, reserved, report, is_busy } = member.progress;
+        let Progress { started, reserved, report, is_busy, silence } = member.progress;
         w.varint(started.0).varint(reserved.0).varint(report).u8(u8::from(is_busy));
+        if silence != Silence::NONE {
+            silence.encode(&mut w);
+        }
     }
     w.finish()
 }
@@ -320,6 +323,7 @@ pub(crate) fn decode_member(bytes: Bytes) -> Result<(Worker, u64, Progress), Dec
             reserved: Token(r.varint("reserved token")?),
             report: r.varint("number of a report")?,
             is_busy: r.bool("state of a worker")?,
+            silence: if r.remaining() > 0 { Silence::decode(&mut r)? } else { Silence::NONE },
         },
         other => return Err(unknown("worker version", other)),
     };

@@ -59,6 +59,7 @@ fn join(shard: &mut Shard, consumer: &'static str) -> Option<Code> {
         tries,
         hold_ms,
         reports: false,
+        may_lapse: false,
     };
     code(shard.run(Op::Stream(StreamOp::Join(join))))
 }

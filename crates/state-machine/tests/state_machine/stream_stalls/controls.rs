@@ -24,6 +24,14 @@ impl Shard {
     }
 
     fn join_with_reports(&mut self, worker: Worker) {
+        self.join_changed(worker, |join| join);
+    }
+
+    fn join_with_lapses(&mut self, worker: Worker) {
+        self.join_changed(worker, |join| JoinOp { may_lapse: true, ..join });
+    }
+
+    fn join_changed(&mut self, worker: Worker, change: fn(JoinOp) -> JoinOp) {
         let (from, tries, hold_ms) = (None, None, None);
         let join = JoinOp {
             stream: JOBS,
@@ -35,8 +43,9 @@ impl Shard {
             tries,
             hold_ms,
             reports: true,
+            may_lapse: false,
         };
-        self.run(StreamOp::Join(join)).unwrap();
+        self.run(StreamOp::Join(change(join))).unwrap();
     }
 
     /// Reports that the program has got the first `count` of its messages.
@@ -188,6 +197,74 @@ fn rate_counts_redeliveries_and_removed_messages_and_outlasts_a_wrong_clock() {
     assert_eq!(shard.next_wake(), Some(START));
     assert_eq!(shard.held_after_wake(START), [0; 0]);
     assert_eq!(shard.held_after_wake(START + 1010), [7]);
+}
+
+/// A queue with the pace 1/100ms. Its only worker has the first message, and would send this reservation.
+fn paced_queue() -> (Shard, StreamOp) {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.publish("", 0, 9).unwrap();
+    shard.limit(|it| it.rate(1, SECOND / 10));
+    shard.join_with_lapses(WORKER);
+    let state = WorkerState::Reserving(shard.deliveries("a")[0].token);
+    let report = WorkerReport {
+        stream: JOBS,
+        consumer: A,
+        worker: WORKER,
+        number: 1,
+        started: Token(0),
+        state,
+    };
+    (shard, StreamOp::Report(report))
+}
+
+#[test]
+fn silent_worker_leaves_the_rate_to_others_and_returns_without_a_burst() {
+    let (mut shard, reservation) = paced_queue();
+    shard.join_with_reports(Worker { number: 2, ..WORKER });
+    assert_eq!(shard.next_wake(), Some(START + 2000));
+    assert_eq!(shard.held_after_wake(START + 2000), [1]);
+    assert_eq!(shard.status().info.consumers[0].held, 2);
+    assert_eq!(shard.run(reservation), Err(Code::PreconditionFailed));
+    assert!(shard.held("a").is_empty());
+    assert_eq!(shard.status().info.consumers[0].failures, 0);
+}
+
+#[test]
+fn lapsed_delivery_counts_again_once_it_is_reserved() {
+    let (mut shard, reservation) = paced_queue();
+    assert_eq!(shard.held_after_wake(START + 2000), [1]);
+    shard.run(reservation).unwrap();
+    shard.join_with_reports(Worker { number: 2, ..WORKER });
+    // The second wait is twice as long, and the program may have started during it.
+    for (after_ms, held) in [(5999, 1), (6000, 1), (6101, 2)] {
+        shard.held_after_wake(START + after_ms);
+        assert_eq!(shard.status().info.consumers[0].held, held, "after {after_ms} ms");
+    }
+}
+
+#[test]
+fn delivery_of_a_released_worker_does_not_lapse() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.publish("", 0, 9).unwrap();
+    shard.limit(|it| it.rate(1, SECOND / 10));
+    shard.join_with_reports(WORKER);
+    shard.join_with_lapses(Worker { number: 2, ..WORKER });
+    shard.held_after_wake(START + 60_000);
+    assert_eq!(shard.status().info.consumers[0].held, 1);
+}
+
+#[test]
+fn delivery_that_was_reserved_twice_does_not_lapse() {
+    // The number 1 makes the second reservation a copy of the first.
+    for (number, held) in [(1, 2), (2, 1)] {
+        let (mut shard, reservation) = paced_queue();
+        shard.run(reservation.clone()).unwrap();
+        let StreamOp::Report(report) = reservation else { panic!("it is a report") };
+        shard.run(StreamOp::Report(WorkerReport { number, ..report })).unwrap();
+        shard.join_with_lapses(Worker { number: 2, ..WORKER });
+        shard.held_after_wake(START + 60_000);
+        assert_eq!(shard.status().info.consumers[0].held, held);
+    }
 }
 
 #[test]
