@@ -120,9 +120,10 @@ impl Stream {
         messages: &[NewMessage],
     ) -> Result<Vec<(Option<u32>, Appended)>, Failure> {
         check_batch(messages)?;
-        let (mut places, any) = (BTreeMap::<u32, Vec<usize>>::new(), random());
+        let mut places = BTreeMap::<u32, Vec<usize>>::new();
+        let mut next_partition = spread_over(record.count);
         for (place, message) in messages.iter().enumerate() {
-            places.entry(partition_of(message, record.count, any)).or_default().push(place);
+            places.entry(next_partition(message)).or_default().push(place);
         }
         let appends = places.iter().map(|(partition, places)| async move {
             let some = places.iter().map(|place| messages[*place].clone()).collect();
@@ -254,6 +255,19 @@ impl Stream {
         let text =
             format!("stream {name} has partitions, but {feature} needs one series of offsets");
         Failure::new(Code::Unsupported, text)
+    }
+}
+
+/// Chooses the partitions of a batch's messages. Those without a key, subject or id take turns, since
+/// one partition has only its share of a consumer's limits.
+pub(super) fn spread_over(count: u32) -> impl FnMut(&NewMessage) -> u32 {
+    let mut turn: u64 = random();
+    move |message| {
+        let partition = partition_of(message, count, turn);
+        if u64::from(partition) == turn % u64::from(count.max(1)) {
+            turn = u64::from(partition) + 1;
+        }
+        partition
     }
 }
 

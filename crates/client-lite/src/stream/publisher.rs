@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 
 use atoll_api::{Appended, NewMessage};
 use atoll_base::{Code, Failure};
-use atoll_client_connection::ids::random;
-use atoll_cluster::catalog::partitions::{Partitions, partition_of};
+use atoll_cluster::catalog::partitions::Partitions;
 use tokio::sync::oneshot;
 
 use super::Stream;
-use super::partitions::is_missing;
+use super::partitions::{is_missing, spread_over};
 use super::queues::{Name, Waiting};
 
 /// Queues a message and waits for the result of its batch.
@@ -75,9 +74,10 @@ async fn publish_queue(stream: Stream, name: Name) {
 }
 
 fn forward(stream: &Stream, record: &Partitions, batch: Vec<Waiting>) {
-    let (mut partitions, any) = (BTreeMap::new(), random());
+    let mut partitions = BTreeMap::new();
+    let mut next_partition = spread_over(record.count);
     for waiting in batch {
-        let at = partition_of(&waiting.0, record.count, any);
+        let at = next_partition(&waiting.0);
         enqueue(partitions.entry(at).or_insert_with(|| stream.at(record, at)), waiting);
     }
 }

@@ -198,3 +198,15 @@ async fn partitions_share_the_limits_and_pause_together() {
     call(&cluster, "streams/resume", &names);
     assert!(!stream.controls().await.unwrap().consumers[0].is_paused);
 }
+
+#[tokio::test]
+async fn batch_without_keys_gets_the_shares_of_all_partitions() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let stream = client.stream("jobs");
+    stream.create_with_partitions(WORK, 4).await.unwrap();
+    stream.limit("c", ConsumerLimits::default().in_progress(4)).await.unwrap();
+    stream.publish_all(vec![NewMessage::default(); 8]).await.unwrap();
+    let _worker = stream.consumer("c").start().await.unwrap();
+    assert_eq!(stream.info().await.unwrap().consumers[0].held, 4);
+}
