@@ -4,7 +4,7 @@
 //! local times, and this module maps them to the periods in which the zone's offset is constant. All
 //! times are seconds since 1970.
 
-use croner::{Cron, CronDateTime as _, JobType};
+use croner::{Cron, CronDateTime as _};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone};
@@ -67,9 +67,21 @@ fn period_at(cron: &Cron, zone: &TimeZone, time: i64) -> Option<Period> {
     let offset_at = |time| Some(i64::from(zone.to_offset(at(time)?).seconds()));
     let start = zone.preceding(at(time + 1)?).next().map_or(0, |it| it.timestamp().as_second());
     let end = zone.following(at(time)?).next().map_or(i64::MAX, |it| it.timestamp().as_second());
-    let is_fixed = cron.determine_job_type() == JobType::FixedTime;
+    let is_fixed = has_fixed_times(cron);
     let local_start = start + offset_at(start - i64::from(is_fixed))?;
     Some(Period { start, end, offset: offset_at(time)?, local_start })
+}
+
+/// Whether the expression lists its times of day, as opposed to repeating at an interval. As in
+/// Vixie cron, lists and ranges do, with or without a step. A list of all hours means hourly.
+fn has_fixed_times(cron: &Cron) -> bool {
+    // `0/15` is another way to write `*/15`.
+    let is_interval =
+        |part: &str| part.contains('*') || (part.contains('/') && !part.contains('-'));
+    let time_fields = cron.pattern.as_str().split_whitespace().rev().skip(3);
+    let has_interval = time_fields.flat_map(|field| field.split(',')).any(is_interval);
+    let is_hourly = (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false));
+    !has_interval && !is_hourly
 }
 
 fn date_time(local: i64) -> Option<DateTime> {

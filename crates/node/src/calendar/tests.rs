@@ -1,3 +1,5 @@
+mod plain_search;
+
 use std::time::Duration;
 
 use atoll_api::NewMessage;
@@ -82,6 +84,16 @@ fn daily_time_is_published_once_on_the_days_on_which_the_clocks_change() {
     assert_eq!(next_day, ["2027-03-28T00:00:00-01:00"]);
     let midnight = two_days("@daily", "America/Santiago", "2027-09-04T12:00Z");
     assert_eq!(midnight, ["2027-09-05T01:00:00-03:00", "2027-09-06T00:00:00-03:00"]);
+}
+
+#[test]
+fn each_of_several_fixed_times_is_published_once_when_the_clocks_change() {
+    for line in ["30 2,14 * * *", "30 2-14/12 * * *", "0 30 2,14 * * ?"] {
+        let spring = two_days(line, "Europe/Berlin", "2027-03-27T18:00Z");
+        assert_eq!(spring[..2], ["2027-03-28T03:00:00+02:00", "2027-03-28T14:30:00+02:00"]);
+        let autumn = two_days(line, "Europe/Berlin", "2027-10-30T18:00Z");
+        assert_eq!(autumn[..2], ["2027-10-31T02:30:00+02:00", "2027-10-31T14:30:00+01:00"]);
+    }
 }
 
 #[test]
