@@ -16,6 +16,7 @@ mod connect;
 mod consume;
 mod context;
 mod copies;
+mod cron_notes;
 mod data;
 mod diagnostics;
 pub mod doctor;

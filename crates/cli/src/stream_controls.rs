@@ -12,6 +12,7 @@ use atoll_text::quantity;
 use clap::{ArgGroup, Args};
 use serde_json::Value;
 
+use super::cron_notes::{dialect_note, weekday};
 use super::exit::Problem;
 use super::message::{StreamName, count_limit, header, rfc3339};
 use super::output::{note, print_line, printable, table};
@@ -166,7 +167,7 @@ impl ScheduleArgs {
             body: part(&self.body)?,
             ..NewMessage::default()
         };
-        let schedule = match self.cron {
+        let schedule = match self.cron.clone() {
             Some(expression) => Schedule::cron(expression, self.time_zone, message),
             None => Schedule::every(self.every.unwrap_or_default(), message),
         };
@@ -177,6 +178,14 @@ impl ScheduleArgs {
         let timing = printable(&describe_timing(&status.schedule.timing));
         let mut text = format!("schedule {}: {timing}", encoding.show(&status.name));
         text.extend(status.next.iter().map(|it| format!("\nnext: {}", it.time)));
+        if let Some(expression) = &self.cron {
+            // They have a line of their own, because scripts take all that follows `next:` as a time.
+            let days: Vec<_> = status.next.iter().filter_map(|it| weekday(&it.time)).collect();
+            text = format!("{text}\nweekdays: {}", days.join(", "));
+            if let Some(difference) = dialect_note(expression) {
+                note!("atoll: {difference}");
+            }
+        }
         status.problem.iter().for_each(|it| note!("atoll: it can't publish now: {it}"));
         self.at.data.format().print(status_json(&status, encoding), text)
     }
