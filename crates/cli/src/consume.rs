@@ -3,13 +3,15 @@
 //! The command reads the message from standard input. Exit code 0 acknowledges it; after any other
 //! exit, the message is redelivered with backoff. It is supervised like the command of a lock, with
 //! the message in place of the lock. A worker that stops keeps its messages until their commands
-//! have ended, and then gives them back.
+//! have ended, and then gives them back. With `--drain`, `TERM` does not reach the commands, so their
+//! results still count.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_client::{
@@ -64,6 +66,9 @@ pub(super) struct ConsumeArgs {
     /// or if the next command waits), and that commands have to exit when the worker is stopped
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = quantity::time)]
     grace: Duration,
+    /// On TERM, let running commands finish within --grace without a signal, and count their results
+    #[arg(long)]
+    drain: bool,
     /// Give the command this cluster, user and keyspace, for nested atoll commands
     #[arg(long, requires = "command")]
     pass_connection: bool,
@@ -114,6 +119,7 @@ impl ConsumeArgs {
             waiting: watch::Sender::new(0),
             signals: broadcast::Sender::new(8),
             is_stopping: watch::Sender::new(false),
+            is_interrupted: AtomicBool::new(false),
         });
         // Bounded by the prefetch limit, apart from commands that are being ended.
         let mut tasks = JoinSet::new();
@@ -146,6 +152,11 @@ impl ConsumeArgs {
             tokio::select! {
                 biased;
                 Ok(signal) = received.recv() => {
+                    if self.drain && signal == Signal::TERM {
+                        runner.drain();
+                        left = 0;
+                        continue;
+                    }
                     if self.command.is_empty() || !matches!(signal, Signal::USR1 | Signal::USR2) {
                         runner.stop(signal);
                         break;
@@ -241,13 +252,22 @@ struct Runner {
     waiting: watch::Sender<usize>,
     /// Signals for the running commands.
     signals: broadcast::Sender<Signal>,
+    /// No further command starts, and the grace period of the running ones has begun.
     is_stopping: watch::Sender<bool>,
+    /// The commands were told to stop, so even exit code 0 does not mean that one has finished.
+    is_interrupted: AtomicBool,
 }
 
 impl Runner {
+    fn drain(&self) {
+        self.is_stopping.send_replace(true);
+        note!("atoll: draining: running commands have {:?} to finish", self.grace);
+    }
+
     fn stop(&self, signal: Signal) {
         // In this order, so that an exit caused by the signal does not count as a result.
         self.is_stopping.send_replace(true);
+        self.is_interrupted.store(true, Ordering::SeqCst);
         let _ = self.signals.send(signal);
     }
 
@@ -280,7 +300,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Returns the exit code; `None` if the message was lost or the worker is stopping. `permit`
+    /// Returns the exit code; `None` if the message was lost or the command was stopped. `permit`
     /// is given up as soon as the worker may take its next message.
     async fn run_command(
         &self,
@@ -310,7 +330,7 @@ impl Runner {
             }
         };
         drop(permit);
-        if code.is_some() && !*self.is_stopping.borrow() {
+        if code.is_some() && !self.is_interrupted.load(Ordering::SeqCst) {
             return Ok(code);
         }
         if code.is_none() {

@@ -274,3 +274,50 @@ async fn concurrent_acks_each_get_their_own_result() {
     assert_eq!(failed.collect::<Vec<_>>(), [(200, Code::PreconditionFailed)]);
     assert_eq!(jobs.info().await.unwrap().bytes, 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_worker_counts_the_result_unless_its_command_got_a_signal() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let mut shell = Shell { cluster: &cluster, number: 0 };
+    for (name, grace, code, messages, failures) in [
+        ("done", 600, 0, 1, 0),
+        ("failed", 600, 1, 2, 1),
+        ("overdue", 1, 0, 2, 0),
+        ("interrupted", 600, 0, 2, 0),
+    ] {
+        shell.run(0, &["stream", "create", name, "--work"]).await;
+        let stream = client.stream(name);
+        stream.publish_all(vec![NewMessage::default(); 2]).await.unwrap();
+        let script = format!(
+            "trap 'exit 0' TERM HUP; touch {name}; echo begun
+            while test -e {name}; do sleep 0.05; done; exit {code}"
+        );
+        let line = format!("stream consume {name} --as w --drain --grace {grace} -- sh -c");
+        let mut worker = shell.start(&Vec::from_iter(line.split(' ').chain([&*script])));
+        wait_for_text(&worker, "begun").await;
+        worker.send(Signal::Terminate);
+        wait_for_text(&worker, "draining").await;
+        match name {
+            "overdue" => {}
+            "interrupted" => worker.send(Signal::Hangup),
+            _ => std::fs::remove_file(cluster.folder().join(name)).unwrap(),
+        }
+        assert_eq!(worker.exit_code(LONG).await, 0, "{}", worker.said());
+        assert_eq!(worker.said().matches("begun").count(), 1, "{name}");
+        let status = stream.status().await.unwrap();
+        assert_eq!(
+            (status.messages, status.info.consumers[0].failures),
+            (messages, failures),
+            "{name}"
+        );
+    }
+}
+
+async fn wait_for_text(process: &Process, text: &str) {
+    eventually(text, LONG, async || {
+        let said = process.said();
+        if said.contains(text) { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
