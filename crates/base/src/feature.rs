@@ -312,6 +312,8 @@ features! {
         ResourceOwners = "owners of streams and locks",
         /// Requests whose work the budgets of earlier formats miss are charged, divided or refused.
         WorkBudgets = "budgets of work",
+        /// An increment treats a key that has expired as missing, even before it is deleted.
+        IncrementsAfterExpiry = "increments of expired keys",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

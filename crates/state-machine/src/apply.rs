@@ -92,6 +92,7 @@ impl StateMachine {
             caller: None,
             stamp: Timestamp::default(),
             earlier_ms: 0,
+            is_prepared: false,
             changed_by: Timestamp::default(),
             txn_times: TxnTimes { oldest_prepare: self.intents.oldest_prepare(), commit: None },
         };

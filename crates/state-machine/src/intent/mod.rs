@@ -282,6 +282,7 @@ impl ApplyBatch<'_> {
                 time,
             });
         };
+        self.kv.replace_expired_increments(&mut intent.part.then)?;
         intent.leases = self.prepare_stream_steps(&mut intent.part, &mut results)?;
         intent.leases.extend(intent.part.then.iter().filter_map(|step| step.describe().lease));
         let own = intent.guards.iter().filter(|guard| self.is_home(guard));

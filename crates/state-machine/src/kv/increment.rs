@@ -1,8 +1,11 @@
 //! Increments, which are puts of the number that they compute.
+//!
+//! A key that has expired counts as missing. For a part of a transaction the prepare decides that,
+//! because it checks the bounds and returns the number.
 
 use atoll_api::increment::Increment;
-use atoll_api::{Expiry, PutOp, RangePage, Reply, TxnResult};
-use atoll_base::{Code, Timestamp};
+use atoll_api::{Expiry, PutOp, RangePage, Reply, TxnResult, TxnStep};
+use atoll_base::{Code, Feature, Timestamp};
 use bytes::Bytes;
 
 use super::read::Found;
@@ -15,7 +18,7 @@ pub(super) struct Sum {
     /// The key's present version.
     pub(super) old: Option<Found>,
     number: i64,
-    /// Its new expiry time; otherwise it keeps what it has.
+    /// Its new expiry time; otherwise a key that has not expired keeps what it has.
     expires_at: Option<Timestamp>,
 }
 
@@ -31,15 +34,40 @@ impl KvBatch<'_> {
             return refuse(Code::InvalidArgument, "TTL of an increment is 0, 1 ms is the least");
         }
         let old = self.current(&put.key)?;
-        old.iter().try_for_each(|old| self.require_value(&put.key, old))?;
-        let number = increment.applied_to(old.as_ref().map(|it| &it.record.value[..]))?;
+        let live = old.as_ref().filter(|it| !self.counts_as_missing(it));
+        live.iter().try_for_each(|old| self.require_value(&put.key, old))?;
+        let number = increment.applied_to(live.map(|it| &it.record.value[..]))?;
         put.value = Bytes::from(number.to_string());
-        put.ignore_lease = old.is_some();
-        let ends =
-            old.as_ref().is_some_and(|it| it.record.lease.is_some() || it.expires_at().is_some());
+        put.ignore_lease = live.is_some();
+        let ends = live.is_some_and(|it| it.record.lease.is_some() || it.expires_at().is_some());
         let ttl_ms = increment.ttl_ms.filter(|_| !ends);
         let expires_at = ttl_ms.map(|ms| Expiry::After(ms).time(self.stamp));
         Ok(Sum { put, old, number, expires_at })
+    }
+
+    fn counts_as_missing(&self, found: &Found) -> bool {
+        self.counters.rules.has(Feature::IncrementsAfterExpiry)
+            && !self.is_prepared
+            && found.expires_at().is_some_and(|time| time <= self.expiry_time())
+    }
+
+    /// Turns the increments of expired keys into puts, in a part that is being prepared.
+    pub(crate) fn replace_expired_increments(&self, steps: &mut [TxnStep]) -> Result<(), Stop> {
+        // Released builds don't make these lookups, which are charged (BUDGET-2).
+        if !self.counters.rules.has(Feature::IncrementsAfterExpiry) {
+            return Ok(());
+        }
+        for step in steps {
+            let TxnStep::Increment(increment) = &*step else { continue };
+            let Sum { put, old, .. } = self.sum_of(increment)?;
+            if old.is_some_and(|it| self.counts_as_missing(&it)) {
+                *step = match increment.ttl_ms {
+                    Some(ms) => TxnStep::ExpiringPut(put, Expiry::After(ms)),
+                    None => TxnStep::Put(put),
+                };
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn increment(&mut self, increment: &Increment) -> Result<Reply, Stop> {

@@ -95,7 +95,10 @@ impl KvBatch<'_> {
         let writes = part.then.iter().filter(|step| !matches!(step, TxnStep::Range(_)));
         let chosen = Chosen { succeeded: true, steps: writes.map(ChosenStep::Plain).collect() };
         let mut changes = self.changes();
-        self.do_steps(&chosen, &mut LookedUp::default(), &mut changes)?;
+        self.is_prepared = true;
+        let applied = self.do_steps(&chosen, &mut LookedUp::default(), &mut changes);
+        self.is_prepared = false;
+        applied?;
         Ok(self.commit(&changes))
     }
 

@@ -44,6 +44,8 @@ pub(crate) struct KvBatch<'a> {
     /// The shard's time before this entry, or that of the entry's last change.
     pub(crate) changed_by: Timestamp,
     pub(crate) txn_times: TxnTimes,
+    /// Whether the steps that are being applied were prepared by an earlier entry.
+    pub(crate) is_prepared: bool,
     pub(crate) retention: Retention,
     pub(crate) segments: Segments,
     pub(crate) counters: Counters,

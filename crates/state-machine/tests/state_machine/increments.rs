@@ -3,8 +3,8 @@
 use atoll_api::increment::Increment;
 use atoll_api::refusal::cause;
 use atoll_api::{
-    Command, Decision, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
-    Reply, TxnId, TxnOp, TxnStep,
+    Command, Decision, HistoryOp, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey, PutOp,
+    RangeQuery, Reply, TxnId, TxnOp, TxnStep,
 };
 use atoll_base::codec::Writer;
 use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, Revision, Sequence};
@@ -98,6 +98,57 @@ fn key_keeps_its_first_expiry_time_or_its_lease() {
     add_at(&mut replica, 180, add()).unwrap();
     assert_eq!(stored(&replica), Some(("10".into(), lease, None)));
     replica.hash();
+}
+
+/// A replica whose key `n` is 5 and expires at 100.
+fn with_expiring_key(rules: HistoryOp) -> Replica {
+    let mut replica = Replica::new(MachineLimits::default());
+    run(&mut replica, 1, Op::History(rules));
+    add_at(&mut replica, 50, Increment::new("n", 5).ttl(Duration::from_millis(50))).unwrap();
+    replica
+}
+
+#[test]
+fn expired_key_counts_as_missing_from_format_6_on() {
+    let limited = || Increment::new("n", 1).max(5).ttl(Duration::from_millis(50));
+    for stamp in [100, 101] {
+        let mut replica = with_expiring_key(HistoryOp::UseFormat5Rules);
+        assert!(add_at(&mut replica, stamp, limited()).is_err());
+        for (increment, end) in [(limited(), Some(stamp + 50)), (Increment::new("n", 1), None)] {
+            let mut replica = with_expiring_key(HistoryOp::UseFormat6Rules);
+            assert!(add_at(&mut replica, 99, limited()).is_err());
+            assert_eq!(add_at(&mut replica, stamp, increment), Ok(1));
+            run(&mut replica, 110, Op::ExpireKeys);
+            assert_eq!(stored(&replica), Some(("1".into(), None, end)));
+            replica.hash();
+        }
+    }
+}
+
+#[test]
+fn prepare_decides_whether_a_key_has_expired() {
+    // Each of these would be out of bounds if the resolve decided otherwise.
+    for (prepared_at, amount, number, end) in [(99, -1, 4, 100), (100, 1, 1, 170)] {
+        let mut replica = with_expiring_key(HistoryOp::UseFormat6Rules);
+        let increment = Increment::new("n", amount).min(0).max(5).ttl(Duration::from_millis(50));
+        let id = TxnId { client: ClientId(5), sequence: Sequence(3) };
+        let anchor = PartKey { keyspace: KeyspaceId(9), key: "z".into() };
+        let part = txn(vec![TxnStep::Increment(increment)]);
+        let prepare =
+            IntentOp::Prepare { txn: id, key: "n".into(), anchor, part, guards: Vec::new() };
+        let Reply::Intent(IntentReply::Prepared { results, .. }) =
+            run(&mut replica, prepared_at, Op::Intent(prepare))
+        else {
+            panic!("it is not prepared")
+        };
+        assert_eq!(Increment::number_in(&results[0]), Some(number));
+        replica.reopen();
+        let resolve =
+            IntentOp::Resolve { txn: id, key: "n".into(), decision: Decision::Commit, time: None };
+        run(&mut replica, 120, Op::Intent(resolve));
+        assert_eq!(stored(&replica), Some((number.to_string(), None, Some(end))));
+        replica.hash();
+    }
 }
 
 #[test]
