@@ -90,7 +90,7 @@ impl ConsumeArgs {
     }
 
     async fn consume(&self, stream: &atoll_client::Stream) -> Result<Ended, Problem> {
-        let mut consumer = stream.consumer(self.at.text.encoding().decode(&self.consumer)?);
+        let mut consumer = stream.consumer(self.at.name_in(stream, &self.consumer).await?);
         let prefetch = self.prefetch.unwrap_or(if self.command.is_empty() { 16 } else { 1 });
         let grace = self.grace;
         consumer = consumer.prefetch(prefetch);

@@ -1,9 +1,10 @@
 //! Stream selection, parsers of flags and message output for the `stream` commands.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::time::SystemTime;
 
-use atoll_client::{Bytes, Header, Message, Stream, StreamPosition};
+use atoll_client::{Bytes, Code, Failure, Header, Message, Stream, StreamPosition};
+use atoll_state_machine::stream::NAME_BYTES_MAX;
 use clap::Args;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -26,14 +27,71 @@ pub(super) struct StreamName {
 }
 
 impl StreamName {
+    /// The stream with the name as typed, unless only the decoded name exists.
     pub(super) async fn stream(&self) -> Result<Stream, Problem> {
-        let name = self.text.encoding().decode(&self.name)?;
-        Ok(self.data.keyspace().await?.stream(name))
+        let keyspace = self.data.keyspace().await?;
+        let typed = keyspace.stream(Encoding::Plain.decode(&self.name)?);
+        let Some(decoded) = self.decoded(&self.name) else { return Ok(typed) };
+        let decoded = keyspace.stream(decoded);
+        if self.name.len() > NAME_BYTES_MAX {
+            return Ok(decoded);
+        }
+        Ok(match exists(&typed).await? {
+            Some(false) if exists(&decoded).await? == Some(true) => decoded,
+            Some(_) => typed,
+            // A script that encodes its names may have no right to read, or only for those names.
+            None => decoded,
+        })
+    }
+
+    /// The stream for `stream create`. That command has no message, so an encoding can only be meant
+    /// for the name.
+    pub(super) async fn new_stream(&self) -> Result<Stream, Problem> {
+        let typed = Encoding::Plain.decode(&self.name)?;
+        Ok(self.data.keyspace().await?.stream(self.decoded(&self.name).unwrap_or(typed)))
+    }
+
+    /// The name of a consumer or schedule of `stream`, by the same rule. It is always decoded if the
+    /// stream's name was.
+    pub(super) async fn name_in(&self, stream: &Stream, given: &OsStr) -> Result<Bytes, Problem> {
+        if stream.name()[..] != *self.name.as_encoded_bytes() {
+            return self.text.encoding().decode(given);
+        }
+        let typed = Encoding::Plain.decode(given)?;
+        let Some(decoded) = self.decoded(given) else { return Ok(typed) };
+        let is_encoded = has_name(stream, &decoded).await? && !has_name(stream, &typed).await?;
+        Ok(if is_encoded { decoded } else { typed })
+    }
+
+    /// `None` without an encoding, or if the name is not valid in it.
+    fn decoded(&self, name: &OsStr) -> Option<Bytes> {
+        let encoding = self.text.encoding();
+        encoding.decode(name).ok().filter(|it| encoding != Encoding::Plain && !it.is_empty())
     }
 
     pub(super) fn shown(&self) -> String {
         self.name.to_string_lossy().into_owned()
     }
+}
+
+/// `None` if the user may not know.
+async fn exists(stream: &Stream) -> Result<Option<bool>, Failure> {
+    match stream.counts().await {
+        Ok(_) => Ok(Some(true)),
+        Err(failure) if failure.code == Code::NotFound => Ok(Some(false)),
+        Err(failure) if failure.code == Code::PermissionDenied => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Whether the stream has a consumer or a schedule of this name.
+async fn has_name(stream: &Stream, name: &Bytes) -> Result<bool, Failure> {
+    let controls = stream.controls_named(Some(name)).await?;
+    if !controls.consumers.is_empty() || !controls.schedules.is_empty() {
+        return Ok(true);
+    }
+    // Before format 5, the controls list no consumer.
+    Ok(stream.counts().await?.0.info.consumers.iter().any(|it| it.name == *name))
 }
 
 /// Where a reader or a new consumer starts.

@@ -206,10 +206,14 @@ impl StreamArgs {
                 }))?;
             }
             StreamCommand::Delete { at, consumer, schedule } => {
-                let (stream, encoding) = (at.stream().await?, at.text.encoding());
+                let stream = at.stream().await?;
                 match (consumer, schedule) {
-                    (Some(name), _) => stream.delete_consumer(encoding.decode(name)?).await?,
-                    (_, Some(name)) => stream.delete_schedule(encoding.decode(name)?).await?,
+                    (Some(name), _) => {
+                        stream.delete_consumer(at.name_in(&stream, &name).await?).await?
+                    }
+                    (_, Some(name)) => {
+                        stream.delete_schedule(at.name_in(&stream, &name).await?).await?
+                    }
                     (None, None) => stream.delete().await?,
                 }
             }
@@ -233,7 +237,7 @@ impl CreateArgs {
             max_bytes: self.max_bytes,
             max_messages: self.max_messages,
         };
-        let stream = self.at.stream().await?;
+        let stream = self.at.new_stream().await?;
         match self.partitions {
             Some(count) => stream.create_with_partitions(options, count).await?,
             None => stream.create_with_subjects(options, &self.subjects).await?,

@@ -101,7 +101,9 @@ fn rate(text: &str) -> Result<(u64, Duration), String> {
 
 impl ConsumerName {
     async fn open(&self) -> Result<(Stream, Bytes), Problem> {
-        Ok((self.at.stream().await?, self.at.text.encoding().decode(&self.consumer)?))
+        let stream = self.at.stream().await?;
+        let name = self.at.name_in(&stream, &self.consumer).await?;
+        Ok((stream, name))
     }
 
     pub(super) async fn resume(self) -> Result<(), Problem> {
@@ -173,8 +175,9 @@ impl ScheduleArgs {
         };
         let schedule = self.grace.into_iter().fold(schedule, Schedule::grace);
         let schedule = schedule.missed(self.missed).overlap(self.overlap);
-        let name = encoding.decode(&self.schedule)?;
-        let status = self.at.stream().await?.set_schedule(name, schedule).await?;
+        let stream = self.at.stream().await?;
+        let name = self.at.name_in(&stream, &self.schedule).await?;
+        let status = stream.set_schedule(name, schedule).await?;
         let timing = printable(&describe_timing(&status.schedule.timing));
         let mut text = format!("schedule {}: {timing}", encoding.show(&status.name));
         text.extend(status.next.iter().map(|it| format!("\nnext: {}", it.time)));

@@ -321,3 +321,25 @@ async fn wait_for_text(process: &Process, text: &str) {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn names_are_taken_as_typed_unless_only_the_decoded_one_exists() {
+    let cluster = Cluster::start(1, &[]).await;
+    for (line, text) in [
+        ("create am9icw== --work --base64", ""),
+        ("publish jobs --base64 /wA=", "offset 1"),
+        ("read jobs --hex", "ff00"),
+        ("consume jobs --as work --base64 -n 1", "/wA="),
+        ("pause jobs work", "consumer work: paused"),
+        ("resume jobs 776f726b --hex", "not paused"),
+        ("publish 6a6f6273 --hex 00", "offset 2"),
+        ("consume 6a6f6273 --as 6e6577 --hex -n 0", ""),
+        ("pause jobs new", "consumer new: paused"),
+        ("create 6a6f6273", ""),
+        ("publish 6a6f6273 --hex 00", "offset 1"),
+    ] {
+        let args: Vec<&str> = ["stream"].into_iter().chain(line.split(' ')).collect();
+        let said = done(&cluster, &args).await;
+        assert!(said.contains(text), "{line}: {said}");
+    }
+}
