@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::{dead_letters_of, is_dead_letters};
 use atoll_client::{
-    Appended, Bytes, NewMessage, Retention, Stream, StreamOptions, StreamStatus, StreamUpdate,
+    Appended, Bytes, Code, NewMessage, Retention, Stream, StreamOptions, StreamStatus, StreamUpdate,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -403,13 +404,33 @@ async fn print_info(at: &StreamName) -> Result<(), Problem> {
     let stream = at.stream().await?;
     let ((total, partitions), controls) = (stream.counts().await?, stream.controls().await?);
     let (subjects, encoding) = (stream.subjects(), at.text.encoding());
+    let dead_letters = count_dead_letters(&stream).await?;
     if at.data.format() == Format::Json {
         let mut info = info_json(&total, &partitions, &subjects, encoding);
         stream_controls::add_json(&controls, encoding, &mut info);
+        info["dead_letters"] = json!(dead_letters);
         return print_line(info);
     }
     show(&at.shown(), &total, &partitions, &subjects, encoding)?;
-    stream_controls::show(&controls, encoding)
+    stream_controls::show(&controls, encoding)?;
+    if let Some(count @ 1..) = dead_letters {
+        let name = Encoding::Plain.show(&dead_letters_of(stream.name()));
+        print_line(format!("dead letters: {count} in {name}"))?;
+    }
+    Ok(())
+}
+
+/// `None` for a stream of dead letters, or if the user may not read them.
+async fn count_dead_letters(stream: &Stream) -> Result<Option<u64>, Problem> {
+    if is_dead_letters(stream.name()) {
+        return Ok(None);
+    }
+    match stream.keyspace().stream(dead_letters_of(stream.name())).counts().await {
+        Ok((total, _)) => Ok(Some(total.messages)),
+        Err(failure) if failure.code == Code::NotFound => Ok(Some(0)),
+        Err(failure) if failure.code == Code::PermissionDenied => Ok(None),
+        Err(failure) => Err(failure.into()),
+    }
 }
 
 fn info_json(

@@ -175,6 +175,7 @@ async fn commands_and_backups_use_the_visible_name() {
         ("stream read plain --from=0:1", 2, "has 0 partitions"),
         ("stream consume s --as=c --hold=1m --prefetch=1 -n0", 0, ""),
         ("stream consume s --as=c --tries=1 -n1 -- false", 0, "message 1:1 of s failed"),
+        ("stream info s", 0, "dead letters: 1 in s.dead"),
         ("stream read s.dead", 0, "one"),
         ("stream list", 0, "plain\ns\ns.dead\n"),
         ("stream update s --max-bytes=1000", 0, ""),

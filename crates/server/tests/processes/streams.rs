@@ -214,6 +214,8 @@ async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
         ("publish jobs good", 0, "offset 3"),
         ("consume jobs --as a --tries 1 -n 2 -- grep -q good", 0, "message 2 of jobs failed"),
         ("info jobs", 0, "1 messages"),
+        ("info jobs", 0, "dead letters: 1 in jobs.dead"),
+        ("info jobs -o json", 0, r#""dead_letters":1"#),
         ("consume jobs --as b -n 0", 0, ""),
         ("update jobs.dead --max-bytes 1MiB", 0, ""),
         ("redrive jobs", 0, "1 dead letters moved back"),
