@@ -31,7 +31,7 @@ groups:
           summary: "The check {{ $labels.check }} finds availability or redundancy reduced"
           description: Run atoll doctor, which names the nodes and shards.
       - alert: AtollAtRisk
-        expr: max by (check) (atoll_health_problems{level="warn",check!~"unreplicated|catch-up"}) > 0
+        expr: max by (check) (atoll_health_problems{level="warn",check!~"unreplicated|catch-up|queues"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -128,6 +128,34 @@ groups:
         annotations:
           summary: "The schedule {{ $labels.schedule }} does not save {{ $labels.keyspace }}"
           description: atoll doctor gives the reason. The other keyspaces are saved.
+      - alert: AtollQueueStalled
+        expr: max by (keyspace, stream) (atoll_stream_stalled_seconds) > 900
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The stream {{ $labels.stream }} of {{ $labels.keyspace }} has jobs, but a consumer finishes none"
+          description: atoll doctor names the consumer. Check that its workers run and do not hang.
+      - alert: AtollDeadLettersGrow
+        expr: max by (keyspace, stream) (atoll_stream_dead_letters) > min by (keyspace, stream) (min_over_time(atoll_stream_dead_letters[1h]))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The stream {{ $labels.stream }} of {{ $labels.keyspace }} has new dead letters"
+          description: Correct the worker, then run atoll stream redrive.
+      - alert: AtollScheduleBlocked
+        expr: max by (keyspace, stream) (atoll_stream_schedules_blocked) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The stream {{ $labels.stream }} of {{ $labels.keyspace }} has a schedule that can't publish"
+          description: atoll stream info names the stream, disk or quota that is full.
+      - alert: AtollScheduleSkips
+        expr: max by (keyspace, stream) (increase(atoll_stream_schedule_skips[1h])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The stream {{ $labels.stream }} of {{ $labels.keyspace }} has a schedule that skips times"
+          description: atoll doctor names the schedule. Its last job is not finished, or it has had an outage.
       - alert: AtollRequestsRejected
         expr: rate(atoll_requests_rejected_total[5m]) > 1
         for: 5m

@@ -108,6 +108,7 @@ async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
     }
     // An outage decides the exit code, which must be the same for a user that only monitors.
     findings.retain(|it| it.level == Level::Bad || usable.shows(it.keyspace.as_deref()));
+    atoll_client::health::name_queues(client, &mut findings).await;
     atoll_client::health::name_damaged_values(client, &mut findings).await;
     Ok(findings)
 }

@@ -11,7 +11,8 @@ use atoll_base::{NodeId, Role, ShardId};
 use crate::catalog::Catalog;
 use crate::descriptor::{Protocol, voters};
 pub use crate::scrub::usage::{
-    CatchUp, LaneUsage, ReplicaUsage, StoredSize, TRAFFIC_INTERVAL_SECONDS, Traffic,
+    CatchUp, LaneUsage, QueueProblem, QueueProblemKind, ReplicaUsage, StoredSize,
+    TRAFFIC_INTERVAL_SECONDS, Traffic,
 };
 
 /// A lag of this many bytes is normal under heavy writes.

@@ -8,6 +8,7 @@ mod history;
 mod links;
 mod list;
 mod nodes;
+mod queues;
 mod quotas;
 mod regions;
 mod scrub;
@@ -53,6 +54,7 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     findings.extend(backups::check_unscheduled(&catalog, &usage));
     findings.extend(quotas::check(&usage));
     findings.extend(history::check(&catalog, &lanes));
+    findings.extend(queues::check(&catalog, &lanes));
     Ok((status, findings))
 }
 
@@ -62,6 +64,18 @@ pub async fn name_damaged_values(client: &Client, findings: &mut Vec<Finding>) {
     let nodes = client.known_nodes().into_iter().map(|node| damage::name(client, node.id));
     let named = join_all(nodes).await.into_iter().flatten();
     findings.splice(last + 1..last + 1, named);
+}
+
+/// Adds the names of streams to the findings about queues, if the client has the role `root`.
+pub async fn name_queues(client: &Client, findings: &mut Vec<Finding>) {
+    if findings.iter().any(|it| it.check == queues::CHECK)
+        && let Ok(lanes) = client.lane_usage(ScrubRequest::UsageAndQueueNames).await
+    {
+        let named = queues::check(&client.catalog(), &lanes);
+        let is_named = |old: &Finding| named.iter().any(|it| it.keyspace == old.keyspace);
+        findings.retain(|it| it.check != queues::CHECK || !is_named(it));
+        findings.extend(named);
+    }
 }
 
 /// The usage of the nodes that respond. Other checks report those that don't.

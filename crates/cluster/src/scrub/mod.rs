@@ -55,6 +55,8 @@ pub enum ScrubRequest {
     Usage,
     /// The same, with the lane's requests of the last minutes.
     UsageAndTraffic,
+    /// As `Usage`, with the names in the problems of queues, which not every user may see.
+    UsageAndQueueNames,
     /// Names the node's damaged value with this number, from 0. The shard need not exist.
     DamagedValue(u32),
 }

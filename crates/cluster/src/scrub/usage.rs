@@ -1,6 +1,7 @@
 //! What a lane has measured; `usage` sums it over the cluster.
 
 use atoll_base::{NodeId, ShardId};
+use bytes::Bytes;
 
 /// The length of the intervals of [`Traffic`], in seconds.
 pub const TRAFFIC_INTERVAL_SECONDS: u64 = 5;
@@ -127,6 +128,41 @@ pub struct CatchUp {
     pub bytes_per_second: u64,
 }
 
+/// What is wrong with a queue. The numbers are sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum QueueProblemKind {
+    /// A consumer has messages to work on, and has finished none for 15 minutes.
+    Stalled = 1,
+    /// It has dead letters from the last hour.
+    DeadLetters = 2,
+    /// A schedule can't publish.
+    ScheduleBlocked = 3,
+    /// A schedule has left out an occurrence in the last hour.
+    ScheduleSkips = 4,
+}
+
+impl QueueProblemKind {
+    /// The kind with this number, if this build knows it.
+    #[must_use]
+    pub fn from_number(number: u32) -> Option<Self> {
+        let all = [Self::Stalled, Self::DeadLetters, Self::ScheduleBlocked, Self::ScheduleSkips];
+        all.into_iter().find(|it| *it as u32 == number)
+    }
+}
+
+/// A queue that needs attention, as its leader sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QueueProblem {
+    /// Its shard.
+    pub shard: ShardId,
+    /// What is wrong.
+    pub kind: QueueProblemKind,
+    /// Its stream; empty unless names were asked for.
+    pub stream: Bytes,
+    /// Likewise the consumer or schedule; also empty if the problem is not that of a single one.
+    pub name: Bytes,
+}
+
 /// What one lane reports.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -141,6 +177,8 @@ pub struct LaneUsage {
     pub replicas: Vec<ReplicaUsage>,
     /// The replicas that are catching up from this lane.
     pub catch_ups: Vec<CatchUp>,
+    /// The first few problems of queues in each shard that this lane leads.
+    pub queue_problems: Vec<QueueProblem>,
     /// The requests of the last minutes, if they were asked for.
     pub traffic: Option<Vec<Traffic>>,
 }

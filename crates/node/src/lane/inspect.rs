@@ -26,6 +26,12 @@ pub struct StreamReport {
     pub paused: Vec<Bytes>,
     /// The number of its schedules that can't publish.
     pub blocked_schedules: u64,
+    /// The occurrences that its schedules have left out since the replica was opened.
+    pub skipped_occurrences: u64,
+    /// The number of its dead letters.
+    pub dead_letters: u64,
+    /// The longest time for which one of its consumers has had work and finished none.
+    pub stalled_seconds: u64,
 }
 
 /// What the strict replicas of a lane store besides keys and messages.
@@ -98,6 +104,7 @@ impl Lane {
     pub fn streams(&self) -> Vec<StreamReport> {
         let leading = self.replicas.values().filter(|replica| replica.leads());
         let leading = leading.filter_map(|r| Some((r, r.state_machine()?)));
+        let queues = &self.reporting.queues;
         let reports = leading.flat_map(|(replica, machine)| {
             machine.stream_names().filter_map(move |name| {
                 let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
@@ -111,6 +118,9 @@ impl Lane {
                     messages,
                     paused,
                     blocked_schedules,
+                    skipped_occurrences: machine.schedule_skips(name).count,
+                    dead_letters: machine.dead_letter_summary(name).0,
+                    stalled_seconds: queues.stalled_for(replica.shard(), name).as_secs(),
                 })
             })
         });

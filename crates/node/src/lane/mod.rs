@@ -16,6 +16,7 @@ mod maintenance;
 mod merge;
 mod peer_messages;
 mod primary_backup;
+mod queue_monitor;
 mod report;
 mod retire;
 mod split;

@@ -9,6 +9,7 @@ use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_state_machine::SnapshotWriter;
 
+use super::queue_monitor::QueueMonitor;
 use crate::offload::TaskState;
 use crate::pending_request::PendingRequest;
 
@@ -199,6 +200,7 @@ impl Splits {
 #[derive(Default)]
 pub(crate) struct Reporting {
     pub(crate) is_disk_low: bool,
+    pub(super) queues: QueueMonitor,
     /// Leaders whose size the last report lacked.
     pub(crate) uncounted: Vec<ShardId>,
     /// Replicas whose history or rows the last measurement lacked.

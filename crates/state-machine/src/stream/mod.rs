@@ -74,9 +74,11 @@
 mod backup;
 mod consumers;
 mod controls;
+mod health;
 mod jetstream;
 mod messages;
 mod records;
+mod skips;
 mod state;
 mod table;
 mod txn;
@@ -90,8 +92,10 @@ pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
 pub use consumers::delay::Now;
 pub use controls::schedule::ScheduleState;
+pub use health::PendingWork;
 pub use jetstream::pull_read::NewSubjects;
 pub(crate) use messages::stored_ids::is_id_key;
+pub use skips::Skips;
 pub(crate) use table::StreamTable;
 
 /// Bytes of the name of a stream or consumer.

@@ -49,6 +49,8 @@ pub(crate) struct StreamState {
     pub(super) age: Option<Timestamp>,
     /// It has markers, and an intent publishes to it. Not stored: it is set before each cleanup.
     pub(super) is_expiry_postponed: bool,
+    /// Not stored: only metrics and health checks read it.
+    pub(super) skips: super::skips::Skips,
 }
 
 /// What a stream with extras has beyond other streams.

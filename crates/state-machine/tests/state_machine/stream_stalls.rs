@@ -192,6 +192,16 @@ fn waiting_message_keeps_no_acknowledged_ones() {
 }
 
 #[test]
+fn message_behind_a_delayed_one_of_its_key_is_no_pending_work() {
+    for mut shard in [Shard::new(Retention::Work), Shard::of_format_5(Retention::Work)] {
+        shard.join("by key", 4);
+        shard.publish("k", DAY, 1).unwrap();
+        shard.publish("k", 0, 1).unwrap();
+        assert_eq!(shard.steady.state_machine.pending_work(&JOBS, Timestamp(START)), []);
+    }
+}
+
+#[test]
 fn busy_key_blocks_no_other_key() {
     let mut shard = Shard::of_format_2(Retention::Work);
     (0..4).for_each(|_| shard.publish("busy", 0, 1000).unwrap());

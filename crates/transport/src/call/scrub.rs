@@ -3,7 +3,9 @@
 use atoll_api::KeyRange;
 use atoll_base::{Failure, KeyspaceId, LogIndex, NodeId, ShardId, VersionVector};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
-use atoll_cluster::usage::{CatchUp, LaneUsage, ReplicaUsage, Traffic};
+use atoll_cluster::usage::{
+    CatchUp, LaneUsage, QueueProblem, QueueProblemKind, ReplicaUsage, Traffic,
+};
 use atoll_wire::v1 as pb;
 use pb::scrub_request::{Empty, Read, Step};
 use pb::scrub_response::{Damaged, Hash, State};
@@ -22,6 +24,7 @@ pub(super) fn encode_request(request: ScrubRequest) -> pb::ScrubRequest {
         ScrubRequest::ReplaceEngine => Step::ReplaceEngine(Empty {}),
         ScrubRequest::Usage => Step::Usage(false),
         ScrubRequest::UsageAndTraffic => Step::Usage(true),
+        ScrubRequest::UsageAndQueueNames => Step::UsageAndQueueNames(Empty {}),
         ScrubRequest::DamagedValue(number) => Step::DamagedValue(number),
     };
     pb::ScrubRequest { step: Some(step) }
@@ -39,6 +42,7 @@ pub(super) fn decode_request(wire: pb::ScrubRequest) -> Result<ScrubRequest, Fai
         Step::ReplaceEngine(Empty {}) => ScrubRequest::ReplaceEngine,
         Step::Usage(false) => ScrubRequest::Usage,
         Step::Usage(true) => ScrubRequest::UsageAndTraffic,
+        Step::UsageAndQueueNames(Empty {}) => ScrubRequest::UsageAndQueueNames,
         Step::DamagedValue(number) => ScrubRequest::DamagedValue(number),
     })
 }
@@ -98,6 +102,7 @@ fn encode_usage(lane: LaneUsage) -> pb::LaneUsage {
         capacity_bytes: lane.capacity_bytes,
         replicas: lane.replicas.into_iter().map(replica).collect(),
         catch_ups: lane.catch_ups.into_iter().map(encode_catch_up).collect(),
+        queue_problems: lane.queue_problems.into_iter().map(encode_queue_problem).collect(),
         traffic: lane.traffic.into_iter().flatten().map(traffic).collect(),
     }
 }
@@ -119,7 +124,19 @@ fn decode_usage(wire: pb::LaneUsage) -> LaneUsage {
     lane.traffic = (!wire.traffic.is_empty()).then(|| traffic.collect());
     lane.replicas = wire.replicas.into_iter().map(replica).collect();
     lane.catch_ups = wire.catch_ups.into_iter().map(decode_catch_up).collect();
+    lane.queue_problems =
+        wire.queue_problems.into_iter().filter_map(decode_queue_problem).collect();
     lane
+}
+
+fn encode_queue_problem(it: QueueProblem) -> pb::lane_usage::QueueProblem {
+    let QueueProblem { shard, kind, stream, name } = it;
+    pb::lane_usage::QueueProblem { shard: shard.0, kind: kind as u32, stream, name }
+}
+
+fn decode_queue_problem(wire: pb::lane_usage::QueueProblem) -> Option<QueueProblem> {
+    let kind = QueueProblemKind::from_number(wire.kind)?;
+    Some(QueueProblem { shard: ShardId(wire.shard), kind, stream: wire.stream, name: wire.name })
 }
 
 fn encode_catch_up(it: CatchUp) -> pb::lane_usage::CatchUp {

@@ -51,9 +51,17 @@ impl Lane {
             ScrubRequest::Rebuild(range) => {
                 self.guarded(shard, |it, turn| it.rebuild(&range, turn)).ok_or_else(no_state)?
             }
-            ScrubRequest::Usage | ScrubRequest::UsageAndTraffic => {
+            ScrubRequest::Usage
+            | ScrubRequest::UsageAndTraffic
+            | ScrubRequest::UsageAndQueueNames => {
                 let mut usage = self.usage();
                 usage.traffic = (request == ScrubRequest::UsageAndTraffic).then(Vec::new);
+                let queues = &mut self.reporting.queues;
+                queues.observe(self.replicas.values(), self.turn.now, self.turn.wall);
+                usage.queue_problems = match request {
+                    ScrubRequest::UsageAndQueueNames => queues.problems().to_vec(),
+                    _ => queues.problems_without_names(),
+                };
                 Ok(ScrubResponse::Usage(Box::new(usage)))
             }
             ScrubRequest::VerifyFiles(id) => self.verify_files(id),

@@ -47,7 +47,7 @@ impl StreamStats {
             vec![("keyspace", keyspace.unwrap_or_default()), ("stream", text(&stream.name))]
         };
         type OfStream = fn(&StreamReport, u64) -> u64;
-        let of_streams: [(_, _, OfStream); 4] = [
+        let of_streams: [(_, _, OfStream); 7] = [
             ("stream_messages", "Retained messages", |s, _| s.messages),
             ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
             ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
@@ -55,6 +55,15 @@ impl StreamStats {
             }),
             ("stream_schedules_blocked", "Schedules that have no room to publish", |s, _| {
                 s.blocked_schedules
+            }),
+            ("stream_schedule_skips", "Occurrences that schedules have left out", |s, _| {
+                s.skipped_occurrences
+            }),
+            ("stream_dead_letters", "Messages that have used up their tries", |s, _| {
+                s.dead_letters
+            }),
+            ("stream_stalled_seconds", "Longest time without progress of a consumer", |s, _| {
+                s.stalled_seconds
             }),
         ];
         for (name, help, value) in of_streams {

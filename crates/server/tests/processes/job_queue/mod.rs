@@ -4,6 +4,7 @@
 
 mod increments;
 mod limits;
+mod monitoring;
 mod schedules;
 
 use std::time::Duration;

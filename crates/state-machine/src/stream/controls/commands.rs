@@ -234,6 +234,7 @@ impl StreamTable {
                 Lookup::of(&id.stream, step),
                 step.clock,
             )?;
+        let skipped = missed.saturating_add(u64::from(overlaps && occurrence.is_some()));
         match occurrence {
             Some(_) if overlaps => state.skipped = state.skipped.saturating_add(1),
             Some(occurrence) => {
@@ -245,6 +246,7 @@ impl StreamTable {
             None => {}
         }
         state.skipped = state.skipped.saturating_add(missed);
+        self.live_mut(&id.stream)?.skips.add(&id.name, skipped, step.expiry_time);
         state.advanced_at = step.expiry_time.0;
         (state.unused, state.version) = (unused, step.counters.next_serial());
         self.store_schedule(id, state, step)

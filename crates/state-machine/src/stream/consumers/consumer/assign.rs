@@ -130,6 +130,11 @@ impl Consumer {
         true
     }
 
+    /// Whether a message in memory waits only for a worker, or for room among the dead letters.
+    pub(in crate::stream) fn has_deliverable_or_spent(&self) -> bool {
+        !self.deliverable.is_empty() || !self.spent.is_empty()
+    }
+
     /// A deliverable message, if a worker is free to take it.
     pub(in crate::stream) fn assignable(&self) -> Option<u64> {
         self.deliverable.first().copied().filter(|_| !self.free.is_empty())
