@@ -151,7 +151,8 @@ fn vote_for_a_witness_without_a_replica_is_caught() {
 
 #[test]
 fn keeping_a_cancelled_change_is_caught() {
-    is_caught_among(&HALF_FAILURES, InjectedBug::BlockedChangeKept, &["availability"]);
+    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(65) };
+    is_caught_with(options, InjectedBug::BlockedChangeKept, &["availability"]);
 }
 
 #[test]
