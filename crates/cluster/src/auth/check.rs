@@ -181,7 +181,8 @@ impl Check<'_> {
     /// writes. Beyond that, a transaction is protected by the random id of its client.
     pub fn part_key(self, key: &[u8]) -> Result<(), Denied> {
         self.user()?;
-        self.key(Action::Read, key).or_else(|_| self.key(Action::Write, key))
+        // A refusal names the lesser permission.
+        self.key(Action::Write, key).or_else(|_| self.key(Action::Read, key))
     }
 
     /// Checks a request to a leaderless keyspace.

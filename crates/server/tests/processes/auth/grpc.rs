@@ -236,7 +236,10 @@ async fn txn_outcome_needs_a_permission_for_the_key_of_the_ticket() {
         [("2-6170702f", None), ("2-7a", denied), ("1-6170702f", denied), ("ff-6170702f", denied)]
     {
         let request = app.request(pb::TxnOutcomeRequest { ticket: format!("7-1-2-{key}") });
-        assert_eq!(kv.txn_outcome(request).await.err().map(|status| status.code()), code, "{key}");
+        let status = kv.txn_outcome(request).await.err();
+        assert_eq!(status.as_ref().map(|it| it.code()), code, "{key}");
+        let names_read = status.is_some_and(|it| it.message().contains("no read permission"));
+        assert!(names_read || key != "2-7a");
     }
 }
 
