@@ -8,7 +8,8 @@ use atoll_base::{ClientId, Direction, LeaseId, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
 pub(crate) use intent::{
-    COMMIT, DATED_COMMIT, FORGET, OUTCOME, PREPARE, RESOLVE, decode_dated_flag, encode_dated_flag,
+    COMMIT, DATED_COMMIT, FORGET, OUTCOME, OUTCOME_FOR, PREPARE, RESOLVE, decode_dated_flag,
+    encode_dated_flag,
 };
 
 use crate::command::{
@@ -242,7 +243,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode_fields(number, r)?),
-        PREPARE..=FORGET | DATED_COMMIT => Op::Intent(IntentOp::decode(number, r)?),
+        PREPARE..=FORGET | DATED_COMMIT | OUTCOME_FOR => Op::Intent(IntentOp::decode(number, r)?),
         LIMIT..=MOVE_CHANGES | CORRECT_TIME..=USE_FORMAT_6_RULES => {
             Op::History(HistoryOp::decode(number, r)?)
         }

@@ -245,7 +245,11 @@ impl<'a> RequestDescription<'a> {
         Self {
             partition_right: PartitionRight::Command(op),
             // Anyone with the ticket of a transaction may ask for its stored reply.
-            is_filtered: id.is_some() && matches!(op, Op::Intent(IntentOp::Outcome { .. })),
+            is_filtered: matches!(
+                (id, op),
+                (Some(_), Op::Intent(IntentOp::Outcome { .. }))
+                    | (_, Op::Intent(IntentOp::OutcomeFor { .. }))
+            ),
             lifetime: if waits { Lifetime::Waits } else { Lifetime::Short },
             ..Self::charged(op.name(), RequestKeys::Command(op))
         }

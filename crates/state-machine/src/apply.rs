@@ -410,6 +410,6 @@ fn is_elsewhere(reply: &Reply) -> bool {
 
 /// Whether the step bypasses the session table. An outcome writes to that table itself.
 pub(crate) fn bypasses_session(step: &IntentOp) -> bool {
-    matches!(step, IntentOp::Outcome { .. })
+    matches!(step, IntentOp::Outcome { .. } | IntentOp::OutcomeFor { .. })
         || (matches!(step, IntentOp::Prepare { .. }) && injected_bug!(PrepareRepeated))
 }

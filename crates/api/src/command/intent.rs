@@ -1,5 +1,7 @@
 //! The commands of cross-shard transactions. The module `intent` describes the protocol.
 
+use std::sync::Arc;
+
 use atoll_base::{ClientId, KeyspaceId, Sequence, Timestamp};
 use bytes::Bytes;
 
@@ -111,6 +113,16 @@ pub enum IntentOp {
         txn: TxnId,
         /// A key of the anchor shard. A shard that does not hold it refuses.
         key: Bytes,
+    },
+    /// Returns the reply to one user's transaction. If there is none, and that user or `root` asks,
+    /// aborts the transaction. Since format 6.
+    OutcomeFor {
+        /// The transaction.
+        txn: TxnId,
+        /// A key of the anchor shard. A shard that does not hold it refuses.
+        key: Bytes,
+        /// The name of the user who has sent the transaction; empty if its ticket names none.
+        user: Arc<str>,
     },
     /// Deletes the decision, once every intent is resolved.
     Forget {

@@ -14,6 +14,7 @@ pub(crate) const OUTCOME: u8 = 51;
 pub(crate) const FORGET: u8 = 52;
 /// A commit whose body begins with the time of the prepares.
 pub(crate) const DATED_COMMIT: u8 = 88;
+pub(crate) const OUTCOME_FOR: u8 = 144;
 
 /// The bit of a flag's byte which says that a time follows.
 const HAS_TIME: u8 = 2;
@@ -108,6 +109,7 @@ impl IntentOp {
             Self::Commit { .. } => DATED_COMMIT,
             Self::Resolve { .. } => RESOLVE,
             Self::Outcome { .. } => OUTCOME,
+            Self::OutcomeFor { .. } => OUTCOME_FOR,
             Self::Forget { .. } => FORGET,
         }
     }
@@ -134,6 +136,10 @@ impl IntentOp {
             Self::Resolve { txn, key, decision, time } => {
                 txn.encode(w);
                 encode_dated_flag(*decision == Decision::Commit, *time, w.bytes(key));
+            }
+            Self::OutcomeFor { txn, key, user } => {
+                txn.encode(w);
+                w.bytes(key).bytes(user.as_bytes());
             }
             Self::Outcome { txn, key } | Self::Forget { txn, key } => {
                 txn.encode(w);
@@ -168,6 +174,11 @@ impl IntentOp {
                 Self::Resolve { txn, key, decision, time }
             }
             OUTCOME => Self::Outcome { txn: TxnId::decode(r)?, key: r.bytes("part key")? },
+            OUTCOME_FOR => Self::OutcomeFor {
+                txn: TxnId::decode(r)?,
+                key: r.bytes("part key")?,
+                user: r.string("user")?.into(),
+            },
             FORGET => Self::Forget { txn: TxnId::decode(r)?, key: r.bytes("part key")? },
             other => return Err(unknown("command", other)),
         })

@@ -326,6 +326,11 @@ impl<'a> Description<'a> {
                 extension: Some(Feature::CommitTimes),
                 ..step(Target::Shard, key)
             },
+            IntentOp::OutcomeFor { key, .. } => Self {
+                space: Space::Frees,
+                extension: Some(Feature::ResourceOwners),
+                ..step(Target::Shard, key)
+            },
             IntentOp::Resolve { key, .. }
             | IntentOp::Outcome { key, .. }
             | IntentOp::Forget { key, .. } => {

@@ -126,6 +126,14 @@ impl Credentials {
         matches!(self.source.as_deref(), Some(Source::Node(..)))
     }
 
+    /// The name of the user who has logged in with a password.
+    #[doc(hidden)]
+    pub fn user(&self) -> Option<&str> {
+        let Source::Password { user, token, .. } = self.source.as_deref()? else { return None };
+        let has_token = token.lock().unwrap_or_else(PoisonError::into_inner).token.is_some();
+        has_token.then_some(user.as_str())
+    }
+
     /// Makes a call on `channel`, and once more with a new token if the node rejects the first.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::terms::Terms;
-use super::ticket::with_ticket;
+use super::ticket::{name_user, with_ticket};
 use crate::client::Client;
 use crate::rpc::call::{Inner, Where};
 
@@ -91,7 +91,8 @@ impl Inner {
         deadline: Instant,
     ) {
         let calls =
-            requests.into_iter().map(|Request { number, to, body, mut call, .. }| async move {
+            requests.into_iter().map(|Request { number, to, mut body, mut call, .. }| async move {
+                name_user(&mut body, || self.user_of_txn(&to));
                 let result =
                     self.run(&mut call, Where::Part(&to), deadline, |_| body.clone()).await;
                 (number, ResponseBody::join_place(result.map(|(_, response)| response), call.place))

@@ -133,7 +133,7 @@ impl Inner {
         deadline: Instant,
     ) -> Result<Option<TxnResponse>, Failure> {
         let query = outcome_query(id.into(), id.checksum, anchor);
-        let reply = self.query_outcome(query, anchor, deadline).await?;
+        let reply = self.query_outcome(query, self.user_of_txn(anchor), anchor, deadline).await?;
         let (revision, succeeded, attempt) = match reply {
             None => return Ok(None),
             Some(Reply::CommittedOnce { revision, succeeded, attempt }) => {

@@ -5,10 +5,12 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
-use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
+use atoll_api::{Command, IntentOp, IntentReply, Op, OwnedOp, PartKey, Reply, TxnId, refusal};
 use atoll_base::{ClientId, Code, Failure, Feature, Happened, KeyspaceId, Sequence};
 use atoll_client_connection::ids::CommandIdGuard;
+use atoll_client_connection::observer::user_of_commands;
 use atoll_cluster::RequestBody;
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
@@ -30,6 +32,8 @@ pub struct TxnTicket {
     selected: Option<bool>,
     /// Seconds since 1970. Tickets of older builds have no time.
     issued_at: Option<u64>,
+    /// Who has sent the transaction. Since format 6, so such a ticket also has a time.
+    user: Option<Arc<str>>,
 }
 
 /// The final outcome of a transaction.
@@ -58,10 +62,11 @@ impl TxnTicket {
     }
 
     pub(crate) fn new(inner: &Inner, txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
+        let user = inner.user_of_txn(anchor);
         // Nodes of older formats can't parse a ticket with a time.
         let has_time = inner.map.load().catalog.format().has(Feature::TicketTimes);
         let issued_at = has_time.then(wall_seconds);
-        Self { txn, anchor: anchor.clone(), selected, issued_at }
+        Self { txn, anchor: anchor.clone(), selected, issued_at, user }
     }
 
     /// Appends this ticket to a failure, instead of any other.
@@ -97,11 +102,14 @@ pub(crate) fn without_effect(mut failure: Failure) -> Failure {
 
 impl fmt::Display for TxnTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { txn: TxnId { client, sequence }, anchor, selected, issued_at } = self;
+        let Self { txn: TxnId { client, sequence }, anchor, selected, issued_at, user } = self;
         let selected = selected.map_or(2, u8::from);
         write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
         anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        issued_at.map_or(Ok(()), |time| write!(f, "-{time:x}"))
+        issued_at.map_or(Ok(()), |time| write!(f, "-{time:x}"))?;
+        let Some(user) = user else { return Ok(()) };
+        f.write_str("-")?;
+        user.bytes().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
@@ -117,11 +125,16 @@ impl FromStr for TxnTicket {
 
 fn parse(text: &str) -> Option<TxnTicket> {
     let fields: Vec<&str> = text.split('-').collect();
-    let [client, sequence, selected, keyspace, key, ref time @ ..] = fields[..] else {
+    let [client, sequence, selected, keyspace, key, ref rest @ ..] = fields[..] else {
         return None;
     };
     let number = |digits| u64::from_str_radix(digits, 16).ok();
-    let byte = |at| u8::from_str_radix(key.get(at..at + 2)?, 16).ok();
+    let (issued_at, user) = match rest {
+        [] => (None, None),
+        [time] => (Some(number(time)?), None),
+        [time, user] => (Some(number(time)?), Some(String::from_utf8(parse_hex(user)?).ok()?)),
+        _ => return None,
+    };
     Some(TxnTicket {
         txn: TxnId {
             client: ClientId(number(client)?),
@@ -129,7 +142,7 @@ fn parse(text: &str) -> Option<TxnTicket> {
         },
         anchor: PartKey {
             keyspace: KeyspaceId(number(keyspace)?.try_into().ok()?),
-            key: (0..key.len()).step_by(2).map(byte).collect::<Option<_>>()?,
+            key: parse_hex(key)?.into(),
         },
         selected: match selected {
             "0" => Some(false),
@@ -137,12 +150,26 @@ fn parse(text: &str) -> Option<TxnTicket> {
             "2" => None,
             _ => return None,
         },
-        issued_at: match time {
-            [] => None,
-            [time] => Some(number(time)?),
-            _ => return None,
-        },
+        issued_at,
+        user: user.map(Arc::from),
     })
+}
+
+fn parse_hex(digits: &str) -> Option<Vec<u8>> {
+    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect()
+}
+
+/// Makes an [`outcome_query`] say whose transaction it means. One with a checksum always means that
+/// of its sender. Other requests stay as they are.
+pub(super) fn name_user(body: &mut RequestBody, user: impl FnOnce() -> Option<Arc<str>>) {
+    if let RequestBody::Command(Command { id: Some(id), op: Op::Intent(op) }) = body
+        && id.checksum.is_none()
+        && let IntentOp::Outcome { txn, key } = &*op
+        && let Some(user) = user()
+    {
+        *op = IntentOp::OutcomeFor { txn: *txn, key: key.clone(), user };
+    }
 }
 
 fn wall_seconds() -> u64 {
@@ -150,6 +177,19 @@ fn wall_seconds() -> u64 {
 }
 
 impl Inner {
+    /// The user of this client or of the gateway's current call, if the anchor's shard records users.
+    /// A client with only a certificate does not know its user, since a proxy may present another one.
+    pub(super) fn user_of_txn(&self, anchor: &PartKey) -> Option<Arc<str>> {
+        let user: Arc<str> = match user_of_commands() {
+            Some(user) => OwnedOp::name_of(&user).into(),
+            None => self.links.credentials().user()?.into(),
+        };
+        let is_recorded = !user.is_empty()
+            && anchor.keyspace != KeyspaceId::SYSTEM
+            && self.map.load().catalog.format().has(Feature::ResourceOwners);
+        is_recorded.then_some(user)
+    }
+
     /// Returns the recorded reply to a transaction's deciding command. If there is none, aborts the
     /// transaction and returns `None`.
     pub(crate) async fn recorded_reply(
@@ -158,15 +198,18 @@ impl Inner {
         anchor: &PartKey,
         deadline: Instant,
     ) -> Result<Option<Reply>, Failure> {
-        self.query_outcome(outcome_query(txn, None, anchor), anchor, deadline).await
+        let query = outcome_query(txn, None, anchor);
+        self.query_outcome(query, self.user_of_txn(anchor), anchor, deadline).await
     }
 
     pub(super) async fn query_outcome(
         &self,
-        query: RequestBody,
+        mut query: RequestBody,
+        user: Option<Arc<str>>,
         anchor: &PartKey,
         deadline: Instant,
     ) -> Result<Option<Reply>, Failure> {
+        name_user(&mut query, || user);
         let response = self.read(Where::Part(anchor), query, deadline).await;
         recorded_reply(response.map(|(_, body)| body))
     }
@@ -189,10 +232,11 @@ impl Inner {
 impl Client {
     /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a
     /// transaction that has not been applied yet is aborted. May be called repeatedly and by any
-    /// client of the same user or of `root`, until the shard expires the idle session of the
-    /// transaction's client.
+    /// client, until the shard expires the idle session of the transaction's client.
     ///
     /// # Errors
+    /// `PermissionDenied` when it has no outcome yet, the ticket names another user, and the caller
+    /// is not `root`;
     /// `SessionExpired` when the shard no longer knows; `ReplyForgotten` when it was applied and
     /// its reply was too large to keep; as [`Keyspace::put`](crate::Keyspace::put).
     ///
@@ -210,7 +254,11 @@ impl Client {
     /// ```
     pub async fn txn_outcome(&self, ticket: &TxnTicket) -> Result<TxnOutcome, Failure> {
         let deadline = self.default_deadline();
-        let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
+        let query = outcome_query(ticket.txn, None, &ticket.anchor);
+        // The empty name tells the shard that the ticket need not be the caller's.
+        let unknown_user = || self.inner().user_of_txn(&ticket.anchor).map(|_| Arc::from(""));
+        let user = ticket.user.clone().or_else(unknown_user);
+        let reply = self.inner().query_outcome(query, user, &ticket.anchor, deadline).await;
         let committed = match reply {
             Ok(Some(Reply::CommittedOnce { attempt, .. })) => Some(attempt),
             Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) => {
@@ -257,9 +305,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn query_names_the_user_of_its_ticket() {
+        let text = "1f-2-1-3-6b-6b2f00aa-617070";
+        let ticket: TxnTicket = text.parse().unwrap();
+        assert_eq!(ticket.to_string(), text);
+        let mut query = outcome_query(ticket.txn, None, &ticket.anchor);
+        name_user(&mut query, || ticket.user.clone());
+        let named = IntentOp::OutcomeFor { txn: ticket.txn, key: "k".into(), user: "app".into() };
+        let RequestBody::Command(command) = query else { panic!("a query is a command") };
+        assert_eq!(command.op, Op::Intent(named));
+    }
+
+    #[test]
     fn fuzz_ticket() {
         atoll_fuzz::check_text(
-            &["1f-2-1-3-6b6579", "1f-2-1-3-6b-6b2f00aa"],
+            &["1f-2-1-3-6b6579", "1f-2-1-3-6b-6b2f00aa", "1f-2-1-3-6b-6b2f00aa-617070"],
             str::parse::<TxnTicket>,
         );
     }

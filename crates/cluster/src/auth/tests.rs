@@ -206,6 +206,7 @@ fn every_transaction_step_needs_a_permission_on_its_key() {
         },
         IntentOp::Resolve { txn, key: key(), decision: Decision::Abort, time: None },
         IntentOp::Outcome { txn, key: key() },
+        IntentOp::OutcomeFor { txn, key: key(), user: "app".into() },
         IntentOp::Forget { txn, key: key() },
     ];
     for op in steps.map(Op::Intent) {

@@ -34,6 +34,7 @@
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
 //! decides).
 
+mod outcome;
 mod range_locks;
 mod table;
 mod usage;
@@ -42,13 +43,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_api::access::{Access, accesses, accesses_of, count_ranges};
-use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
-    CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Decision, Guard, IntentOp,
-    IntentReply, KeyEnd, LeaseOp, Op, OwnedOp, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
+    CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, Decision, Guard, IntentOp, IntentReply, KeyEnd,
+    LeaseOp, Op, OwnedOp, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
 };
-use atoll_base::{Code, Failure, Feature, Happened, LeaseId, Sequence, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, LeaseId, Timestamp, injected_bug};
 use bytes::Bytes;
 
 pub(crate) use self::table::IntentTable;
@@ -131,6 +131,7 @@ impl ApplyBatch<'_> {
         | IntentOp::Commit { anchor: PartKey { key, .. }, .. }
         | IntentOp::Resolve { key, .. }
         | IntentOp::Outcome { key, .. }
+        | IntentOp::OutcomeFor { key, .. }
         | IntentOp::Forget { key, .. }) = &op;
         if let Err(failure) = check_holds(&self.kv.scope, key) {
             return Ok(Reply::Failed(failure));
@@ -171,9 +172,10 @@ impl ApplyBatch<'_> {
             },
             IntentOp::Resolve { txn, decision, time, .. } => Ok(self.resolve(txn, decision, time)?),
             IntentOp::Outcome { txn, key } => match id.filter(|id| TxnId::from(*id) == txn) {
-                Some(id) => return Ok(self.recorded_reply(id, &key)),
-                None => Ok(IntentReply::Outcome(self.outcome(txn, &key, false))),
+                Some(id) => return Ok(self.outcome_without_user(id, &key, self.session_owner())),
+                None => Ok(IntentReply::Outcome(self.outcome(txn, &key))),
             },
+            IntentOp::OutcomeFor { txn, key, user } => return self.outcome_for(&user, txn, &key),
             IntentOp::Forget { txn, key } => {
                 if let Some(id) = self.decision(txn, &key).map(|it| it.id(txn)) {
                     self.intents.forget(id, &self.kv.scope, &mut self.kv.overlay);
@@ -198,8 +200,7 @@ impl ApplyBatch<'_> {
     fn decision(&self, txn: TxnId, anchor: &Bytes) -> Option<&Committed> {
         let own = self.intents.decisions_of(txn).find(|it| self.is_caller(it.owner.as_deref()));
         own.or_else(|| {
-            let sees_all = self.kv.caller.is_none()
-                || (self.is_root() && self.may_be_of_other_user(txn.client));
+            let sees_all = self.kv.caller.is_none();
             let mut others = self.intents.decisions_of(txn);
             others.find(|it| it.owner.is_none() || (sees_all && it.anchor.key == anchor))
         })
@@ -408,39 +409,6 @@ impl ApplyBatch<'_> {
         }
         self.kv.txn_times.oldest_prepare = self.intents.oldest_prepare();
         Ok(IntentReply::Resolved { revision: self.kv.state.revision, had_intent })
-    }
-
-    /// Returns the reply of transaction `id` if it was or may have been applied; else aborts it.
-    fn recorded_reply(&mut self, id: CommandId, anchor: &Bytes) -> Reply {
-        if let Some(reply) = self.outcome_of_other_user(&id, anchor) {
-            return reply;
-        }
-        let decision = self.outcome(id.into(), anchor, id.checksum.is_none());
-        match self.admit(&id) {
-            Admission::Known(Reply::Failed(failure) | Reply::FailedAt(failure, _))
-                if (failure.happened == Happened::No || decision.is_some())
-                    && !matches!(Refusal::of(&failure), Some(Refusal::IdReused { .. })) =>
-            {
-                Reply::Intent(IntentReply::Outcome(decision))
-            }
-            Admission::New => Reply::Intent(IntentReply::Outcome(decision)),
-            Admission::Known(reply) => reply,
-        }
-    }
-
-    /// Returns the record of a committed transaction. Aborts any other by storing a refusal as the
-    /// reply to its id, which a late commit then gets.
-    fn outcome(&mut self, txn: TxnId, anchor: &Bytes, is_by_ticket: bool) -> Option<CommitRecord> {
-        if let Some(committed) = self.decision(txn, anchor) {
-            return Some(CommitRecord { intents: committed.intents.clone(), time: committed.time });
-        }
-        if injected_bug!(TombstoneMissing) {
-            return None;
-        }
-        let TxnId { client, sequence } = txn;
-        let id = CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None };
-        self.abort_txn(&id, is_by_ticket.then_some(anchor.as_ref()));
-        None
     }
 }
 

@@ -1,7 +1,7 @@
 //! How the commands of a caller use the sessions that are in memory.
 
 use atoll_api::{CommandId, IntentOp, Op, OwnedOp, Reply, Target, UserHash, stream_home};
-use atoll_base::{ClientId, Code, Failure};
+use atoll_base::ClientId;
 use bytes::Bytes;
 
 use super::Admission;
@@ -22,22 +22,17 @@ impl ApplyBatch<'_> {
         self.sessions.keep(session, |it| it.keep(id, reply, limits), limits, next);
     }
 
-    /// Stores a refusal for a transaction, unless it has a reply. With the key of a ticket, the
-    /// refusal holds for other users too (SESSION-8).
-    pub(crate) fn abort_txn(&mut self, id: &CommandId, anchor: Option<&[u8]>) {
+    /// Stores a refusal for the caller's transaction, unless it has a reply.
+    pub(crate) fn abort_txn(&mut self, id: &CommandId) {
         let is_new = matches!(self.admit(id), Admission::New);
-        let mut owner = self.session_owner();
-        if is_new && anchor.is_some() && self.is_root() {
-            owner = None;
-            self.sessions.change((id.client, None), |it| it.last_used = self.kv.state.clock);
-        }
+        let owner = self.session_owner();
         // A node may have found the reply of a user other than the transaction's.
         let session = self.sessions.get(id.client).and_then(|it| it.get(owner));
         if session.is_some_and(|it| it.reply_to_retry(id).is_none()) && (is_new || owner.is_none())
         {
             atoll_base::cov_mark!("a transaction was aborted before its commit came");
             let (limits, next) = (&self.kv.limits, &mut self.kv.state.forgotten_next);
-            self.sessions.keep((id.client, owner), |it| it.abort(id, anchor, limits), limits, next);
+            self.sessions.keep((id.client, owner), |it| it.abort(id, limits), limits, next);
         }
     }
 
@@ -57,45 +52,43 @@ impl ApplyBatch<'_> {
 
     /// Whether another user has aborted a new transaction. Its own session then keeps the refusal too.
     pub(crate) fn adopt_abort(&mut self, id: &CommandId, anchor: &Bytes) -> bool {
-        let sessions = self.sessions.get(id.client).map_or(&[][..], |it| &it.0);
-        let is_aborted = sessions.iter().any(|it| it.has_aborted(id.sequence, anchor));
+        let is_aborted = self.is_ticket_aborted(id, anchor);
         if is_aborted {
             self.keep_reply(id, &aborted_reply());
         }
         is_aborted
     }
 
-    /// The reply to a query by ticket, if another user's transaction was or may have been applied
-    /// under that id. Only `root` learns the outcome.
-    pub(crate) fn outcome_of_other_user(&self, id: &CommandId, anchor: &[u8]) -> Option<Reply> {
-        // A ticket has no checksum.
-        let user = self.session_owner().filter(|_| id.checksum.is_none())?;
-        let (sessions, is_foreign) =
-            (self.sessions.get(id.client), self.may_be_of_other_user(id.client));
-        if sessions.and_then(|it| it.get(Some(user))).is_some_and(|own| {
-            own.has_aborted(id.sequence, anchor)
-                || (!is_foreign && own.reply_to_retry(id).is_some())
-        }) {
-            return None;
-        }
-        let mut outcomes = sessions.into_iter().flat_map(|it| it.outcomes(id));
-        let text = match (outcomes.next(), outcomes.next()) {
-            (Some(reply), None) if is_foreign && self.is_root() => return Some(reply),
-            (Some(_), _) => "another user has used its id",
-            (None, _) if is_foreign && self.sessions.has_forgotten((id.client, None)) => {
-                "its session has expired"
-            }
-            (None, _) => return None,
-        };
-        let text = format!("the outcome of the transaction is unknown: {text}");
-        Some(Reply::Failed(Failure::new(Code::SessionExpired, text)))
+    /// Aborts a ticket that names no user for all users, if the caller's session has room for it.
+    pub(crate) fn abort_ticket(&mut self, id: &CommandId, anchor: &[u8]) {
+        let Some(owner) = self.session_owner() else { return };
+        let clock = self.kv.state.clock;
+        self.sessions.change((id.client, Some(owner)), |session| {
+            session.last_used = clock;
+            session.add_ticket(id.sequence, anchor);
+        });
     }
 
-    /// Whether the caller is a user who has not written with this client id.
-    pub(crate) fn may_be_of_other_user(&self, client: ClientId) -> bool {
-        let user = self.session_owner();
-        let own = self.sessions.get(client).and_then(|it| it.get(user));
-        user.is_some() && own.is_none_or(|it| it.has_only_queries)
+    pub(crate) fn is_ticket_aborted(&self, id: &CommandId, anchor: &[u8]) -> bool {
+        let sessions = self.sessions.get(id.client).map_or(&[][..], |it| &it.0);
+        sessions.iter().any(|it| it.has_aborted(id.sequence, anchor))
+    }
+
+    /// The users who have written with a client id.
+    pub(crate) fn users_of(&self, client: ClientId) -> Vec<UserHash> {
+        let sessions = self.sessions.get(client).map_or(&[][..], |it| &it.0);
+        sessions.iter().filter(|it| !it.has_only_queries).filter_map(|it| it.owner).collect()
+    }
+
+    /// Whether this user has chosen the id for a request that was applied.
+    pub(crate) fn has_applied_chosen_id(&self, user: UserHash, id: &CommandId) -> bool {
+        let session = self.sessions.get(id.client).and_then(|it| it.get(Some(user)));
+        session.is_some_and(|it| it.has_applied_chosen_id(id.sequence))
+    }
+
+    /// The reply that a repeat of this user's request would get.
+    pub(crate) fn reply_of(&self, user: UserHash, id: &CommandId) -> Option<Reply> {
+        self.sessions.get(id.client)?.reply_to_retry(id, Some(user))
     }
 
     /// Whether the caller is a user with the role `root`.
@@ -103,7 +96,7 @@ impl ApplyBatch<'_> {
         self.kv.caller.as_deref().is_some_and(OwnedOp::is_root)
     }
 
-    pub(super) fn session_owner(&self) -> Option<UserHash> {
+    pub(crate) fn session_owner(&self) -> Option<UserHash> {
         self.kv.caller.as_deref().filter(|_| self.has_archive()).map(UserHash::of)
     }
 }

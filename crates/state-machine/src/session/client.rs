@@ -52,12 +52,6 @@ impl ClientSessions {
         // A result comes before an unknown outcome, and that before a refusal.
         replies.min_by_key(|it| (had_no_effect(it), matches!(it, Reply::Failed(_))))
     }
-
-    /// The replies to all users' requests with this id that were or may have been applied.
-    pub(super) fn outcomes(&self, id: &CommandId) -> impl Iterator<Item = Reply> {
-        let writers = self.0.iter().filter(|it| it.owner.is_some() && !it.has_only_queries);
-        writers.filter_map(|it| it.reply_to_retry(id)).filter(|it| !had_no_effect(it))
-    }
 }
 
 fn had_no_effect(reply: &Reply) -> bool {

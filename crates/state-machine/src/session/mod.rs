@@ -25,8 +25,9 @@
 //!   A user has a share of the archive, and its sessions cost other users no stored reply.
 //! - **SESSION-7** Each user has its own session for a client id, and changes no other. Commands
 //!   without a user have one too. A repeat may have gained or lost its user, so it is looked up in both.
-//! - **SESSION-8** A query by ticket aborts the transaction with that id, whoever sends it. Unless `root`
-//!   asks, another user's transaction must also have the ticket's key, for which the query has a permission.
+//! - **SESSION-8** A ticket that names its user concerns only that user's transaction, and only that user
+//!   or `root` aborts it. Any other ticket belongs to the only user who has written with its client id,
+//!   unless users can choose that id. Its abort holds for the transaction of every user with its id and key.
 //!
 //! A batch writes one record per active client, not one per command.
 

@@ -7,6 +7,7 @@ use atoll_api::{CommandId, Reply, UserHash};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
+use sha2::{Digest, Sha256};
 
 use crate::limits::MachineLimits;
 
@@ -14,16 +15,16 @@ const VERSION: u8 = 1;
 /// Since format 6.
 const VERSION_WITH_OWNER: u8 = 2;
 const VERSION_ONLY_QUERIES: u8 = 3;
+/// The bit of the version which says that digests of tickets follow the owner.
+const HAS_TICKETS: u8 = 4;
 
 /// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
 const PLAIN_PUT: u8 = 1;
 /// Tags the checksum of a request, which precedes its reply; no reply has this tag.
 const CHECKSUM: u8 = 255;
-/// Tags a transaction that a user's ticket has aborted; no reply has this tag. Since format 6.
-const ABORTED: u8 = 254;
-/// The part of a ticket's key that is stored. It leaves the session small enough for the archive.
-const ANCHOR_BYTES_MAX: usize = 96;
+/// The tickets that a session takes. They are never dropped, and must fit into the archive.
+const TICKETS_MAX: usize = 4;
 
 /// The reply to a commit that comes after its transaction was aborted.
 pub(super) fn aborted_reply() -> Reply {
@@ -33,8 +34,14 @@ pub(super) fn aborted_reply() -> Reply {
 
 /// The owner of an encoded session.
 pub(super) fn owner_in(record: &[u8]) -> Option<UserHash> {
-    let [VERSION_WITH_OWNER | VERSION_ONLY_QUERIES, rest @ ..] = record else { return None };
+    let (_, rest) = record.split_first().filter(|(version, _)| **version != VERSION)?;
     Some(UserHash(u32::from_le_bytes(*rest.first_chunk()?)))
+}
+
+/// With a mere checksum, a user could find a key of its own that stands for a forbidden one.
+fn ticket_digest(sequence: Sequence, anchor: &[u8]) -> u64 {
+    let hash = Sha256::new().chain_update(sequence.0.to_le_bytes()).chain_update(anchor).finalize();
+    u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
 }
 
 /// A stored reply.
@@ -46,15 +53,9 @@ pub(super) enum Kept {
     Encoded(Bytes),
     /// Too large to store; the command was applied at this revision.
     Forgotten(Revision),
-    /// The transaction was aborted by a ticket whose key begins with these bytes (SESSION-8).
-    Aborted(Bytes),
 }
 
 impl Kept {
-    fn aborted(anchor: &[u8]) -> Self {
-        Self::Aborted(Bytes::copy_from_slice(anchor.get(..ANCHOR_BYTES_MAX).unwrap_or(anchor)))
-    }
-
     fn of(reply: &Reply, space: u64, limits: &MachineLimits) -> Self {
         if let Reply::Put { revision, previous: None } = reply {
             return Self::Put(*revision);
@@ -71,14 +72,13 @@ impl Kept {
 
     fn bytes(&self) -> u64 {
         match self {
-            Self::Encoded(bytes) | Self::Aborted(bytes) => bytes.len() as u64,
+            Self::Encoded(bytes) => bytes.len() as u64,
             Self::Put(_) | Self::Forgotten(_) => 0,
         }
     }
 
     fn is_refusal(&self) -> bool {
-        matches!(self, Self::Encoded(_) | Self::Aborted(_))
-            && matches!(self.reply().without_place(), Reply::Failed(_))
+        matches!(self, Self::Encoded(_)) && matches!(self.reply().without_place(), Reply::Failed(_))
     }
 
     fn reply(&self) -> Reply {
@@ -86,7 +86,6 @@ impl Kept {
             Self::Put(revision) => Reply::Put { revision: *revision, previous: None },
             Self::Encoded(bytes) => Reply::decode(&mut Reader::new(bytes.clone()))
                 .expect("a kept reply was encoded here or decoded when it was loaded"),
-            Self::Aborted(_) => aborted_reply(),
             Self::Forgotten(revision) => {
                 let message = format!("applied at revision {revision}, the reply is not kept");
                 Reply::Failed(Failure::new(Code::ReplyForgotten, message))
@@ -109,6 +108,8 @@ pub(super) struct Session {
     pub(super) owner: Option<UserHash>,
     /// The owner has only asked for outcomes, so the id may be that of another user's client.
     pub(super) has_only_queries: bool,
+    /// Digests of the tickets that the owner has aborted for all users (SESSION-8).
+    tickets: Vec<u64>,
     /// Log time of its last command.
     pub(super) last_used: Timestamp,
     /// Replies below this sequence were acknowledged or evicted.
@@ -163,7 +164,20 @@ impl Session {
 
     /// Whether a ticket with this key has aborted the request.
     pub(super) fn has_aborted(&self, sequence: Sequence, anchor: &[u8]) -> bool {
-        self.place(sequence).is_ok_and(|at| self.replies[at].kept == Kept::aborted(anchor))
+        !self.tickets.is_empty() && self.tickets.contains(&ticket_digest(sequence, anchor))
+    }
+
+    /// Whether the request was applied and has a checksum, as those with an id from gRPC or JSON do.
+    pub(super) fn has_applied_chosen_id(&self, sequence: Sequence) -> bool {
+        let request = self.place(sequence).map(|at| &self.replies[at]);
+        request.is_ok_and(|it| it.checksum.is_some() && !it.kept.is_refusal())
+    }
+
+    /// Records an aborted ticket, if there is room.
+    pub(super) fn add_ticket(&mut self, sequence: Sequence, anchor: &[u8]) {
+        if self.tickets.len() < TICKETS_MAX && !self.has_aborted(sequence, anchor) {
+            self.tickets.push(ticket_digest(sequence, anchor));
+        }
     }
 
     /// The reply to the request with this id, if the id was or may have been used (SESSION-5).
@@ -192,10 +206,9 @@ impl Session {
         self.has_only_queries = false;
     }
 
-    /// Refuses a transaction, whose id must be new. `anchor` is the key of the ticket that asks for it.
-    pub(super) fn abort(&mut self, id: &CommandId, anchor: Option<&[u8]>, limits: &MachineLimits) {
-        let kept = anchor.filter(|_| self.owner.is_some()).map(Kept::aborted);
-        self.insert(id, kept.unwrap_or_else(|| Kept::of(&aborted_reply(), 0, limits)), limits);
+    /// Refuses a transaction, whose id must be new.
+    pub(super) fn abort(&mut self, id: &CommandId, limits: &MachineLimits) {
+        self.insert(id, Kept::of(&aborted_reply(), 0, limits), limits);
     }
 
     fn insert(&mut self, id: &CommandId, kept: Kept, limits: &MachineLimits) {
@@ -215,6 +228,8 @@ impl Session {
     pub(super) fn absorb(&mut self, mut other: Self) {
         self.last_used = self.last_used.max(other.last_used);
         self.has_only_queries &= other.has_only_queries;
+        other.tickets.retain(|it| !self.tickets.contains(it));
+        self.tickets.append(&mut other.tickets);
         self.acknowledge(other.floor);
         other.acknowledge(self.floor);
         for request in other.replies {
@@ -229,11 +244,17 @@ impl Session {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(16 + 6 * self.replies.len() + self.bytes as usize);
+        let flag = if self.tickets.is_empty() { 0 } else { HAS_TICKETS };
         match self.owner {
-            Some(owner) if self.has_only_queries => w.u8(VERSION_ONLY_QUERIES).u32_fixed(owner.0),
-            Some(owner) => w.u8(VERSION_WITH_OWNER).u32_fixed(owner.0),
+            Some(owner) if self.has_only_queries => {
+                w.u8(VERSION_ONLY_QUERIES | flag).u32_fixed(owner.0)
+            }
+            Some(owner) => w.u8(VERSION_WITH_OWNER | flag).u32_fixed(owner.0),
             None => w.u8(VERSION),
         };
+        if !self.tickets.is_empty() {
+            w.list(&self.tickets, |ticket, w| _ = w.u64_fixed(*ticket));
+        }
         w.varint(self.last_used.0).varint(self.floor.0);
         let mut before = self.floor.0;
         for Request { sequence, checksum, kept } in &self.replies {
@@ -245,7 +266,6 @@ impl Session {
             match kept {
                 Kept::Put(revision) => w.u8(PLAIN_PUT).varint(revision.0),
                 Kept::Encoded(bytes) => w.raw(bytes),
-                Kept::Aborted(anchor) => w.u8(ABORTED).bytes(anchor),
                 Kept::Forgotten(revision) => w.u8(FORGOTTEN).varint(revision.0),
             };
         }
@@ -255,17 +275,22 @@ impl Session {
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let version = r.u8("session version")?;
-        let has_only_queries = version == VERSION_ONLY_QUERIES;
-        let owner = match version {
-            VERSION => None,
+        let has_only_queries = (version & !HAS_TICKETS) == VERSION_ONLY_QUERIES;
+        let owner = match version & !HAS_TICKETS {
+            VERSION if version == VERSION => None,
             VERSION_WITH_OWNER | VERSION_ONLY_QUERIES => {
                 Some(UserHash(r.u32_fixed("session owner")?))
             }
-            other => return Err(unknown("session version", other)),
+            _ => return Err(unknown("session version", version)),
+        };
+        let tickets = match version & HAS_TICKETS {
+            0 => Vec::new(),
+            _ => r.list("tickets", |r| r.u64_fixed("ticket"))?,
         };
         let last_used = Timestamp(r.varint("session last used")?);
         let floor = Sequence(r.varint("session floor")?);
-        let mut session = Self { owner, has_only_queries, last_used, floor, ..Self::default() };
+        let mut session =
+            Self { owner, has_only_queries, tickets, last_used, floor, ..Self::default() };
         let mut before = floor.0;
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;
@@ -295,10 +320,6 @@ fn decode_kept(r: &mut Reader) -> Result<Kept, DecodeError> {
             *r = ahead;
             Ok(Kept::Forgotten(Revision(r.varint("kept revision")?)))
         }
-        ABORTED => {
-            *r = ahead;
-            Ok(Kept::aborted(&r.bytes("key of a ticket")?))
-        }
         PLAIN_PUT => {
             *r = ahead;
             Ok(Kept::Put(Revision(r.varint("kept revision")?)))
@@ -327,10 +348,8 @@ mod tests {
     #[test]
     fn owner_follows_the_version() {
         let mut session = Session::new(Some(UserHash::of("a")));
-        let kept = Kept::aborted(b"k");
-        session.bytes = kept.bytes();
-        session.replies.push_back(Request { sequence: Sequence(2), checksum: None, kept });
-        let bytes = b"\x03\x30\x43\xd0\xc1\x00\x00\x02\xfe\x01k";
+        session.add_ticket(Sequence(2), b"k");
+        let bytes = b"\x07\x30\x43\xd0\xc1\x01\x5d\x80\x1d\xfe\x42\x99\x2d\xbb\x00\x00";
         assert_eq!(session.encode(), bytes);
         assert_eq!(owner_in(bytes), session.owner);
         assert_eq!(Session::decode(Bytes::from_static(bytes)), Ok(session));

@@ -182,7 +182,7 @@ impl SessionTable {
     }
 
     /// Whether it has dropped a session in which a command of this client and user may have been applied.
-    pub(super) fn has_forgotten(&self, (client, user): SessionId) -> bool {
+    pub(crate) fn has_forgotten(&self, (client, user): SessionId) -> bool {
         let of_client = self.forgotten.range((client, None)..).take_while(|it| it.0 == client);
         of_client.map(|it| it.1).any(|owner| may_be_same_sender(owner, user))
     }

@@ -244,6 +244,7 @@ fn intents() -> impl Iterator<Item = (&'static str, Op)> {
             IntentOp::Resolve { txn, key: "k".into(), decision: Decision::Abort, time: None },
         ),
         ("outcome", IntentOp::Outcome { txn, key: "k".into() }),
+        ("outcome for a user", IntentOp::OutcomeFor { txn, key: "k".into(), user: "a".into() }),
         ("forget", IntentOp::Forget { txn, key: "k".into() }),
     ]
     .map(|(name, op)| (name, Op::Intent(op)))

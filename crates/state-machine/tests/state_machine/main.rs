@@ -32,6 +32,7 @@ mod stream_format_2;
 mod stream_golden;
 mod stream_stalls;
 mod streams;
+mod tickets;
 mod watch;
 mod worker_reports;
 mod wrong_clocks;

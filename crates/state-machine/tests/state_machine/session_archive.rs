@@ -435,21 +435,6 @@ fn ticket_of_another_user_aborts_only_a_transaction_on_its_key() {
 }
 
 #[test]
-fn only_root_learns_the_reply_to_the_ticket_of_another_user() {
-    let mut shard = new();
-    let reply = shard.run(NOW, by("owner", identified(1, 1, 1, Op::Txn(increment_in_txn("n")))));
-    for _ in 0..2 {
-        assert_eq!(shard.run(NOW, as_root("root", query(1, "n"))), reply);
-        assert_eq!(code(&shard.run(NOW, by("other", query(1, "n")))), Some(Code::SessionExpired));
-        // A client confirms a commit with this command.
-        shard.run(NOW, as_root("root", Command::anonymous(query(1, "n").op)));
-    }
-    expire(&mut shard, NOW + 1);
-    let late = shard.run(NOW + 1, as_root("admin", query(1, "n")));
-    assert_eq!(code(&late), Some(Code::SessionExpired));
-}
-
-#[test]
 fn recovery_follows_no_decision_of_another_user_or_key() {
     let mut shard = new();
     let [prepare, commit, _] = steps_of_txn();

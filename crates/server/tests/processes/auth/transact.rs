@@ -224,12 +224,24 @@ async fn root_settles_the_tickets_of_other_users() {
         [1, 2].map(|it| format!("5eed-{it}-2-{keyspace:x}-6170702f6b").parse().unwrap());
     send(&app, &write(1)).await.unwrap();
     for _ in 0..2 {
-        assert_eq!(root.txn_outcome(&applied).await, Ok(TxnOutcome::Applied { succeeded: true }));
+        // Another user may have chosen the same id.
+        assert_eq!(root.txn_outcome(&applied).await.unwrap_err().code, Code::SessionExpired);
         assert_eq!(root.txn_outcome(&late).await, Ok(TxnOutcome::Aborted));
         assert_eq!(send(&app, &write(2)).await.unwrap_err().code, Code::Conflict);
     }
     let guest = log_in(&cluster, "guest").await;
     assert_eq!(guest.txn_outcome(&applied).await.unwrap_err().code, Code::SessionExpired);
+
+    // These tickets name `app`, so it does not matter that `guest` has the same ids.
+    let other = Caller::log_in(&cluster.client_address(1), "guest").await;
+    send(&other, &request(3, [part("", [put("app/k", 0)])])).await.unwrap();
+    let [applied, late]: [TxnTicket; 2] = [1, 3]
+        .map(|it| format!("5eed-{it}-2-{keyspace:x}-6170702f6b-ffffffff-617070").parse().unwrap());
+    assert_eq!(root.txn_outcome(&applied).await, Ok(TxnOutcome::Applied { succeeded: true }));
+    assert_eq!(guest.txn_outcome(&applied).await, Ok(TxnOutcome::Applied { succeeded: true }));
+    assert_eq!(guest.txn_outcome(&late).await.unwrap_err().code, Code::PermissionDenied);
+    assert_eq!(root.txn_outcome(&late).await, Ok(TxnOutcome::Aborted));
+    assert_eq!(send(&app, &write(3)).await.unwrap_err().code, Code::Conflict);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

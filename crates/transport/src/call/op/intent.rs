@@ -119,7 +119,8 @@ pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> 
             txn: encode_name(txn),
             commit: decision == Decision::Commit,
         }),
-        IntentOp::Outcome { txn, key } => {
+        // With a user it travels in the log's encoding.
+        IntentOp::Outcome { txn, key } | IntentOp::OutcomeFor { txn, key, .. } => {
             CallBody::Outcome(pb::OutcomeRequest { id, key, txn: encode_name(txn) })
         }
         IntentOp::Forget { txn, key } => {
