@@ -17,6 +17,7 @@
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
 //! - [`control_op`], [`consumer_control`], [`schedule`], [`unused_times`]: the pauses, limits and
 //!   schedules of streams.
+//! - [`queue_op`], [`queued_job`]: single jobs of a queue.
 //! - [`stream_view`]: how a backup reads the streams of a shard at one moment.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
@@ -50,6 +51,8 @@ pub mod pull_op;
 pub mod pull_query;
 mod pull_query_codec;
 pub mod query;
+pub mod queue_op;
+pub mod queued_job;
 pub mod record;
 pub mod refusal;
 pub mod released;

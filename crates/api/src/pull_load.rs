@@ -12,10 +12,14 @@ use crate::control_op::SavedControl;
 use crate::load_op::LoadData;
 use crate::pull_op::Extras;
 use crate::pull_query::PullInfo;
+use crate::queue_op::SavedError;
 use crate::stream_op::Message;
 
 /// The offsets of one [`PullLoad::Unacknowledged`].
 pub const OFFSETS_MAX: usize = 1000;
+
+/// The errors of one [`PullLoad::Errors`].
+pub const ERRORS_MAX: usize = 250;
 
 /// An addition to a stream that is being loaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,6 +41,8 @@ pub enum PullLoad {
     },
     /// After everything else: a schedule, or the pause and limits of a consumer. Since format 5.
     Control(SavedControl),
+    /// After all its offsets: a consumer, and the last errors of some of its jobs. Since format 6.
+    Errors(Bytes, Vec<SavedError>),
 }
 
 impl PullLoad {
@@ -47,6 +53,7 @@ impl PullLoad {
         match self {
             Self::Extras(extras) => extras.encode(w.u8(1)),
             Self::Consumer(info) => info.encode(w.u8(2)),
+            Self::Errors(consumer, errors) => _ = w.u8(6).bytes(consumer).field(errors),
             Self::End => _ = w.u8(3),
             Self::Control(control) => control.encode(w.u8(5)),
             Self::Unacknowledged { consumer, offsets, cursor } => {
@@ -80,6 +87,7 @@ impl PullLoad {
         let LoadData::Messages { messages, .. } = data else { return None };
         match Self::of(messages)?.ok()? {
             Self::Unacknowledged { .. } => Some(Feature::LargeConsumerRestores),
+            Self::Errors(..) => Some(Feature::JobErrors),
             Self::Control(_) => Some(Feature::StreamControls),
             Self::Extras(extras) => extras.extension(),
             Self::Consumer(_) | Self::End => None,
@@ -97,6 +105,7 @@ impl PullLoad {
                 offsets: r.list("offsets", |r| r.varint("offset"))?,
             }),
             5 => SavedControl::decode(r).map(Self::Control),
+            6 => Ok(Self::Errors(r.bytes("consumer name")?, r.field("errors")?)),
             other => Err(unknown("pull load", other)),
         }
     }

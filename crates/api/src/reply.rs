@@ -11,6 +11,7 @@ use crate::lock_op::LockReply;
 use crate::mark_op::Swept;
 use crate::pull_op::PullReply;
 use crate::query::RangePage;
+use crate::queue_op::QueueReply;
 use crate::record::KeyValue;
 use crate::stream_op::StreamReply;
 
@@ -90,6 +91,8 @@ pub enum Reply {
     Stream(StreamReply),
     /// The reply to a command for JetStream's API.
     Pull(PullReply),
+    /// The reply to a command on the jobs of a queue. Since format 6.
+    Queue(QueueReply),
     /// The reply to a sweep of fencing marks.
     Swept(Swept),
     /// The reply to a command that returns nothing.
@@ -162,6 +165,7 @@ impl Reply {
             | Self::Lock(_)
             | Self::Stream(_)
             | Self::Pull(_)
+            | Self::Queue(_)
             | Self::Swept(_)
             | Self::Done
             | Self::Failed(_)

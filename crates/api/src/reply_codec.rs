@@ -17,6 +17,7 @@ use crate::mark_op::Swept;
 use crate::pull_codec::REPLY_PULL;
 use crate::pull_op::PullReply;
 use crate::query::RangePage;
+use crate::queue_op::QueueReply;
 use crate::record::KeyValue;
 use crate::reply::{IntentReply, Reply, TxnResult};
 use crate::stream_op::StreamReply;
@@ -36,6 +37,7 @@ const SPLIT: u8 = 56;
 const INCREMENTED: u8 = 74;
 const DONE: u8 = 83;
 const SWEPT: u8 = 87;
+const QUEUE: u8 = 99;
 // Tags 16 and 17: leases; 18 to 21: locks; 33 to 35 and 46: streams; 48 to 52: cross-shard
 // transactions.
 
@@ -70,6 +72,7 @@ impl Reply {
             }
             Self::Stream(reply) => reply.encode(w),
             Self::Pull(reply) => reply.encode(w.u8(REPLY_PULL)),
+            Self::Queue(reply) => reply.encode(w.u8(QUEUE)),
             Self::Swept(swept) => swept.encode(w.u8(SWEPT)),
             Self::Done => drop(w.u8(DONE)),
             Self::Failed(failure) => encode_failure(failure, w.u8(FAILED)),
@@ -109,6 +112,7 @@ impl Reply {
             },
             SESSIONS_EXPIRED => Self::SessionsExpired { count: r.varint("reply count")? },
             SPLIT => Self::Reshaped { revision: Revision(r.varint("reply revision")?) },
+            QUEUE => Self::Queue(QueueReply::decode(r)?),
             SWEPT => Self::Swept(Swept::decode(r)?),
             DONE => Self::Done,
             FAILED => Self::Failed(decode_failure(r)?),

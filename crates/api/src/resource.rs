@@ -7,14 +7,14 @@ use bytes::Bytes;
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::description::Target;
 use crate::lock_op::{Guard, Token};
-use crate::stream_op::{DeliveryId, StreamStep, stream_home};
+use crate::stream_op::{DeliveryId, StreamStep, stream_home, stream_of_job};
 
 /// A command conflicts with an intent that holds a resource which the command changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Resource {
     /// The existence of a stream and its dead letters.
     Stream(Bytes),
-    /// The next offset of a stream.
+    /// The next offset of a stream, and the commands on its jobs.
     Tail(Bytes),
     /// The workers of a stream's consumer: none may leave.
     Workers(Bytes, Bytes),
@@ -22,6 +22,8 @@ pub enum Resource {
     Delivery(DeliveryId),
     /// The grant of a lock to its holder.
     Lock(Bytes, Token),
+    /// The message at an offset of a stream, which is being cancelled: no worker may get it.
+    Job(Bytes, u64),
 }
 
 impl Resource {
@@ -31,6 +33,9 @@ impl Resource {
         all.extend(guards.iter().map(|guard| Self::Lock(guard.lock.clone(), guard.token)));
         for step in part.then.iter().filter_map(TxnStep::on_stream) {
             all.push(Self::Stream(stream_home(step.stream())));
+            if let StreamStep::Cancel { stream, job } = step {
+                all.push(Self::Job(stream_of_job(stream, *job), job.offset));
+            }
             if let Some(delivery) = step.delivery() {
                 all.push(Self::Workers(delivery.stream.clone(), delivery.consumer.clone()));
             }
@@ -51,7 +56,10 @@ impl Resource {
     pub fn changed_by_txn(txn: &TxnOp) -> Vec<Self> {
         let mut all = Vec::new();
         txn.for_each_step(|step| match step.on_stream() {
-            Some(StreamStep::Publish { stream, .. }) => all.push(Self::Tail(stream.clone())),
+            Some(StreamStep::Publish { stream, .. } | StreamStep::PublishAt { stream, .. }) => {
+                all.push(Self::Tail(stream.clone()))
+            }
+            Some(StreamStep::Cancel { stream, .. }) => all.push(Self::Tail(stream_home(stream))),
             Some(settle) => all.extend(settle.delivery().cloned().map(Self::Delivery)),
             None => {}
         });
@@ -69,6 +77,7 @@ impl fmt::Display for Resource {
             Self::Delivery(id) => {
                 write!(f, "message {} of {}", id.offset, id.stream.escape_ascii())
             }
+            Self::Job(stream, offset) => write!(f, "job {offset} of {}", stream.escape_ascii()),
             Self::Lock(name, token) => write!(f, "token {token} of lock {}", name.escape_ascii()),
         }
     }

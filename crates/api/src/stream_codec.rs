@@ -52,11 +52,16 @@ codec! { enum StreamOp {
     PULL => Pull { stream, op },
     96 => Report(report),
     97 => Control { stream, name, op },
+    98 => Fail { delivery, pause_ms, reason },
+    99 => Queue { stream, op },
 } }
 codec! { enum StreamStep {
     5 => Publish { stream, message },
     6 => Ack(delivery),
     8 => Nak { delivery, pause_ms },
+    10 => Fail { delivery, pause_ms, reason },
+    11 => Cancel { stream, job },
+    12 => PublishAt { stream, message, due },
 } }
 
 /// A number for which absence is written as 0.

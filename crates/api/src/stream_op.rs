@@ -7,6 +7,8 @@ use crate::control_op::ControlOp;
 use crate::lock_op::Token;
 pub use crate::message::{DELAY_MS_MAX, Header, MESSAGE_KEY_BYTES_MAX, Message, NewMessage};
 use crate::pull_op::PullOp;
+use crate::queue_op::QueueOp;
+use crate::queued_job::{QueuedJobId, cut_error};
 
 /// Messages of one publish.
 pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
@@ -29,6 +31,12 @@ pub fn stream_home(name: &Bytes) -> Bytes {
 #[must_use]
 pub fn dead_letters_of(stream: &[u8]) -> Bytes {
     Bytes::from([stream, DEAD_SUFFIX].concat())
+}
+
+/// Returns the stream that holds a job of `stream`.
+#[must_use]
+pub fn stream_of_job(stream: &Bytes, job: QueuedJobId) -> Bytes {
+    if job.is_dead { dead_letters_of(stream) } else { stream.clone() }
 }
 
 /// Whether the name is that of a dead-letter stream.
@@ -269,6 +277,22 @@ pub enum StreamOp {
         /// The command.
         op: ControlOp,
     },
+    /// A `Nak` with its reason. Since format 6.
+    Fail {
+        /// The delivery.
+        delivery: DeliveryId,
+        /// As in a `Nak`.
+        pause_ms: Option<u64>,
+        /// It becomes the job's last error.
+        reason: String,
+    },
+    /// A command on jobs. Since format 6.
+    Queue {
+        /// The stream.
+        stream: Bytes,
+        /// The command.
+        op: QueueOp,
+    },
 }
 
 impl StreamOp {
@@ -289,6 +313,8 @@ impl StreamOp {
             | Self::Update { stream, .. }
             | Self::Redrive { stream, .. }
             | Self::Pull { stream, .. }
+            | Self::Queue { stream, .. }
+            | Self::Fail { delivery: DeliveryId { stream, .. }, .. }
             | Self::Control { stream, .. }
             | Self::DeleteConsumer { stream, .. } => stream,
         }
@@ -314,15 +340,61 @@ pub enum StreamStep {
         /// The backoff, milliseconds; `None`: one that doubles with each failure.
         pause_ms: Option<u64>,
     },
+    /// A `Nak` with its reason. Since format 6.
+    Fail {
+        /// The delivery.
+        delivery: DeliveryId,
+        /// As in a `Nak`.
+        pause_ms: Option<u64>,
+        /// It becomes the job's last error.
+        reason: String,
+    },
+    /// Removes a job unless a worker has it. Its result is that of a delete, whose count is 0 if it
+    /// came too late. Since format 6.
+    Cancel {
+        /// The stream.
+        stream: Bytes,
+        /// The job.
+        job: QueuedJobId,
+    },
+    /// Appends a message that is due at a time. Since format 6.
+    PublishAt {
+        /// The stream.
+        stream: Bytes,
+        /// Its own delay is ignored.
+        message: NewMessage,
+        /// The time.
+        due: Timestamp,
+    },
 }
 
 impl StreamStep {
+    /// A `Fail`, or a `Nak` if the reason is empty.
+    #[must_use]
+    pub fn nak_with_reason(delivery: DeliveryId, pause_ms: Option<u64>, reason: &str) -> Self {
+        match cut_error(reason) {
+            "" => Self::Nak { delivery, pause_ms },
+            reason => Self::Fail { delivery, pause_ms, reason: reason.to_owned() },
+        }
+    }
+
+    /// Returns the message that the step appends.
+    #[must_use]
+    pub fn message(&self) -> Option<&NewMessage> {
+        match self {
+            Self::Publish { message, .. } | Self::PublishAt { message, .. } => Some(message),
+            Self::Ack(_) | Self::Nak { .. } | Self::Fail { .. } | Self::Cancel { .. } => None,
+        }
+    }
+
     /// Returns the delivery that the step ends.
     #[must_use]
     pub fn delivery(&self) -> Option<&DeliveryId> {
         match self {
-            Self::Publish { .. } => None,
-            Self::Ack(delivery) | Self::Nak { delivery, .. } => Some(delivery),
+            Self::Publish { .. } | Self::PublishAt { .. } | Self::Cancel { .. } => None,
+            Self::Ack(delivery) | Self::Nak { delivery, .. } | Self::Fail { delivery, .. } => {
+                Some(delivery)
+            }
         }
     }
 
@@ -330,8 +402,12 @@ impl StreamStep {
     #[must_use]
     pub fn stream(&self) -> &Bytes {
         match self {
-            Self::Publish { stream, .. } => stream,
-            Self::Ack(delivery) | Self::Nak { delivery, .. } => &delivery.stream,
+            Self::Publish { stream, .. }
+            | Self::PublishAt { stream, .. }
+            | Self::Cancel { stream, .. } => stream,
+            Self::Ack(delivery) | Self::Nak { delivery, .. } | Self::Fail { delivery, .. } => {
+                &delivery.stream
+            }
         }
     }
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::control_op::SavedControl;
 use crate::pull_query::{Described, PullInfo};
 use crate::query::KeyRange;
+use crate::queue_op::SavedError;
 use crate::stream_op::{ConsumerInfo, Message};
 
 /// How long a view stays open after its last use.
@@ -77,6 +78,15 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
+    /// The last errors of a consumer's jobs. The response says whether more follow. Since format 6.
+    Errors {
+        /// The stream.
+        stream: Bytes,
+        /// The consumer.
+        consumer: Bytes,
+        /// The first offset.
+        from: u64,
+    },
     /// All controls of a stream, in one page. Since format 5.
     Controls {
         /// The stream.
@@ -118,6 +128,8 @@ pub enum ViewResponse {
     Messages(Vec<Message>),
     /// Offsets, ascending.
     Offsets(Vec<u64>),
+    /// Errors, and the offset at which the next page begins.
+    Errors(Vec<SavedError>, Option<u64>),
     /// Controls.
     Controls(Vec<SavedControl>),
     /// The response to `Renew` and `Close`.
@@ -149,6 +161,7 @@ impl ViewResponse {
             Self::Controls(all) => {
                 all.iter().map(|it| (it.name.len() + it.record.len()) as u64).sum()
             }
+            Self::Errors(all, _) => all.iter().map(|it| OFFSET_COST + it.text.len() as u64).sum(),
             Self::Opened(_) | Self::Done => 0,
         }
     }
@@ -163,6 +176,7 @@ codec! { enum ViewQuery {
     4 => ConsumersWithoutDeferred { stream, after },
     5 => Deferred { stream, consumer, from },
     6 => Controls { stream },
+    7 => Errors { stream, consumer, from },
 } }
 codec! { struct OpenedView { node, applied, changed_at, has_streams } }
 codec! { struct ConsumerInfo {
@@ -177,6 +191,7 @@ codec! { enum ViewResponse {
     5 => Done,
     6 => Offsets(all),
     7 => Controls(all),
+    8 => Errors(all, next),
 } }
 
 #[cfg(test)]

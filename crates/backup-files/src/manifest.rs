@@ -28,6 +28,8 @@ pub const VERSION: u32 = 4;
 pub const PULL_FILES: &str = "pull-";
 /// The start of the names of the files with schedules, and the pauses and limits of consumers.
 pub const CONTROL_FILES: &str = "controls-";
+/// The start of the names of the files with the last errors of queued jobs.
+pub const ERROR_FILES: &str = "errors-";
 /// The manifest of a complete backup.
 pub const COMPLETE: &str = "backup.json";
 /// The manifest of a backup that is being written.
@@ -502,7 +504,8 @@ impl Manifest {
         let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());
         let is_new =
             self.has_jetstream() || self.has_controls() || self.has_partitions() || has_regions;
-        let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
+        let has_errors = self.files().any(|file| file.name.starts_with(ERROR_FILES));
+        let version = if is_new || has_errors { 3 } else { 1 + u32::from(has_expiry) };
         let is_packed = self.files().any(|file| file.summary.unpacked_bytes > 0);
         let version = if is_packed { 4 } else { version };
         Self { version, ..self.clone() }

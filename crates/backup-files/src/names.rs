@@ -1,6 +1,6 @@
 //! The names of a backup's data files.
 
-use super::manifest::{CONTROL_FILES, PULL_FILES};
+use super::manifest::{CONTROL_FILES, ERROR_FILES, PULL_FILES};
 
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
@@ -13,13 +13,14 @@ pub const COUNTERS: &str = "counters-";
 /// The prefix of the files with its sets.
 pub const SETS: &str = "sets-";
 
-const DATA_FILES: [&str; 10] = [
+const DATA_FILES: [&str; 11] = [
     "shard-",
     "streams-",
     "messages-",
     "consumers-",
     PULL_FILES,
     CONTROL_FILES,
+    ERROR_FILES,
     USERS,
     VALUES,
     COUNTERS,

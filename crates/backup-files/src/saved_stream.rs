@@ -2,16 +2,17 @@
 
 use atoll_api::control_op::SavedControl;
 use atoll_api::load_op::UNACKNOWLEDGED_MAX;
-use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
+use atoll_api::pull_load::{ERRORS_MAX, OFFSETS_MAX, PullLoad};
 use atoll_api::pull_op::{Acks, Extras, Keep, PullOptions};
 use atoll_api::pull_query::{Described, PullInfo};
+use atoll_api::queue_op::SavedError;
 use atoll_api::{ConsumerInfo, ConsumerPosition, LoadData, Retention, StreamInfo};
 use bytes::Bytes;
 
 use crate::blocks::BlockWriter;
 use crate::error::BackupError;
 use crate::folder::Folder;
-use crate::manifest::{CONTROL_FILES, DataFile, PULL_FILES};
+use crate::manifest::{CONTROL_FILES, DataFile, ERROR_FILES, PULL_FILES};
 
 /// A stream without its messages.
 #[derive(Clone)]
@@ -30,6 +31,8 @@ pub struct SavedStream {
     pub consumer_count: u64,
     /// Its schedules, and the pauses and limits of its consumers.
     pub controls: Vec<SavedControl>,
+    /// The last errors of jobs, in pages with the name of their consumer.
+    pub errors: Vec<(Bytes, Vec<SavedError>)>,
 }
 
 impl SavedStream {
@@ -42,12 +45,25 @@ impl SavedStream {
         }
         let has_gaps = described.next.saturating_sub(described.messages) > described.first;
         let Described { extras, edits, consumers: consumer_count, .. } = described;
-        Self { info, extras, edits, has_gaps, pull, consumer_count, controls: Vec::new() }
+        Self {
+            info,
+            extras,
+            edits,
+            has_gaps,
+            pull,
+            consumer_count,
+            controls: Vec::new(),
+            errors: Vec::new(),
+        }
     }
 
     /// Whether a copy that began after this many edits can be continued: a restore must leave out
     /// exactly those of its messages that were removed since.
     pub fn fits_copy_after(&self, edits: u64) -> bool {
+        // Without extras, an edit has changed a message.
+        if self.extras.is_none() && self.edits != edits {
+            return false;
+        }
         !self.has_gaps || self.edits == edits && !self.removes_settled()
     }
 
@@ -114,8 +130,14 @@ pub fn stream_files(
 ) -> Result<Vec<DataFile>, BackupError> {
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
     let (mut additions, mut controls) = (Vec::new(), Vec::new());
+    let mut errors = Vec::new();
     for (stream, saved, messages) in all {
-        let SavedStream { info, extras, pull, controls: own_controls, .. } = saved;
+        let SavedStream { info, extras, pull, controls: own_controls, errors: pages, .. } = saved;
+        for (consumer, page) in pages {
+            for some in page.chunks(ERRORS_MAX) {
+                errors.push(PullLoad::Errors(consumer.clone(), some.to_vec()).to_data(&stream));
+            }
+        }
         let mut consumers: Vec<_> =
             info.consumers.into_iter().map(ConsumerPosition::from).collect();
         for position in &mut consumers {
@@ -146,6 +168,9 @@ pub fn stream_files(
     }
     if !additions.is_empty() {
         files.push(write(folder, format!("{PULL_FILES}{keyspace}"), additions)?);
+    }
+    if !errors.is_empty() {
+        files.push(write(folder, format!("{ERROR_FILES}{keyspace}"), errors)?);
     }
     // They come last, because a schedule publishes as soon as it is loaded.
     if !controls.is_empty() {

@@ -314,6 +314,10 @@ features! {
         WorkBudgets = "budgets of work",
         /// An increment treats a key that has expired as missing, even before it is deleted.
         IncrementsAfterExpiry = "increments of expired keys",
+        /// The jobs of a queue are listed, cancelled or run at once, or are published for a time.
+        QueuedJobs = "calls on the jobs of a queue",
+        /// A job keeps the reason of its last failure.
+        JobErrors = "errors of queued jobs",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

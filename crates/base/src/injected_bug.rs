@@ -171,6 +171,8 @@ bugs! {
     OldDeliveryAcked,
     /// A message whose tries are used up is dropped.
     DeadLetterDropped,
+    /// A cancel reports success and leaves the job in its stream (STREAM-18).
+    CancelledJobKept,
     /// Work streams remove delivered messages that are not acknowledged.
     OpenMessageRemoved,
     /// Messages of one key are delivered concurrently.

@@ -76,6 +76,10 @@ pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::consumer_control::{ConsumerControl, ConsumerLimits, DeliveryRate, WaitReason};
 pub use atoll_api::control_op::StreamControls;
 pub use atoll_api::increment::Increment;
+pub use atoll_api::queued_job::{
+    JOB_ERROR_BYTES_MAX, JOBS_PER_PAGE_MAX, JobOutcome, QueuedJob, QueuedJobCounts, QueuedJobId,
+    QueuedJobPage, QueuedJobState,
+};
 pub use atoll_api::released::{StreamStep, TxnOp, TxnStep};
 pub use atoll_api::schedule::{
     DUE_HEADER, Missed, Occurrence, Overlap, SCHEDULE_HEADER, Schedule, ScheduleStatus, Timing,
@@ -153,13 +157,14 @@ pub use rpc::keys::Keys;
 #[doc(hidden)]
 pub use stream::pull;
 pub use stream::{
-    Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream, StreamPosition,
+    Consumer, ConsumerBuilder, Delivery, MessageReader, PublishedJob, ReadBuilder, Stream,
+    StreamPosition,
 };
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 #[doc(hidden)]
 pub use txn::once::OnceResponse;
-pub use txn::publication::Publication;
+pub use txn::publication::{Cancellation, Publication};
 pub use txn::scan::TransactionScan;
 pub use txn::ticket::{TxnOutcome, TxnTicket};
 pub use txn::transaction::Transaction;

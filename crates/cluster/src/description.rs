@@ -263,7 +263,9 @@ impl<'a> RequestDescription<'a> {
         };
         match query {
             StreamQuery::Messages(messages) => read("ReadStream", &messages.stream),
-            StreamQuery::Pull { stream, .. } => read("ReadStream", stream),
+            StreamQuery::Pull { stream, .. } | StreamQuery::Jobs { stream, .. } => {
+                read("ReadStream", stream)
+            }
             StreamQuery::Deliveries { stream, .. } => {
                 Self { is_charged: false, ..read("Consume", stream) }
             }

@@ -43,6 +43,7 @@ impl StreamQueryResponse {
             Self::Pull(PullResponse::Subjects { counts, .. }) => {
                 of_items(counts.iter().map(|(subject, _)| subject))
             }
+            Self::Jobs(found) => found.cost(),
             Self::Controls(controls) => controls.cost(),
             Self::Pull(_) | Self::Info(_) => 0,
         }

@@ -2,6 +2,7 @@
 
 use atoll_api::control_op::StreamControls;
 use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::queue_op::{FoundJobs, JobsQuery};
 use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
 
@@ -37,6 +38,13 @@ pub enum StreamQuery {
         stream: Bytes,
         /// Only those of this name, and the consumer of this name even if it has none.
         only: Option<Bytes>,
+    },
+    /// The jobs of a consumer. Since format 6.
+    Jobs {
+        /// The stream.
+        stream: Bytes,
+        /// The query.
+        query: JobsQuery,
     },
     /// The names of the shard's streams.
     List,
@@ -88,6 +96,7 @@ impl StreamQuery {
             | Self::Deliveries { stream, .. }
             | Self::Pull { stream, .. }
             | Self::Controls { stream, .. }
+            | Self::Jobs { stream, .. }
             | Self::Info { stream, .. } => Some(stream),
             Self::List | Self::Targets(_) => None,
         }
@@ -102,6 +111,7 @@ impl StreamQuery {
             Self::Pull { query: PullQuery::Scan { unless, .. }, .. } => unless.is_some(),
             Self::Info { .. }
             | Self::Controls { .. }
+            | Self::Jobs { .. }
             | Self::List
             | Self::Pull { .. }
             | Self::Targets(_) => false,
@@ -125,6 +135,8 @@ pub enum StreamQueryResponse {
     Info(StreamStatus),
     /// Its controls.
     Controls(StreamControls),
+    /// Jobs, or their counts.
+    Jobs(FoundJobs),
     /// Names, in order.
     Names(Vec<Bytes>),
     /// The response to `Pull` or `Targets`.

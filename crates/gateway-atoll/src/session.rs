@@ -585,6 +585,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             }
             Reply::Compact { .. }
             | Reply::Swept(_)
+            | Reply::Queue(_)
             | Reply::Done
             | Reply::SessionsExpired { .. }
             | Reply::Reshaped { .. }
@@ -640,6 +641,7 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
             let consumers = status.info.consumers.iter();
             consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
         }
+        StreamQueryResponse::Jobs(found) => found.cost() as usize,
         StreamQueryResponse::Controls(controls) => controls.cost() as usize,
         StreamQueryResponse::Pull(response) => response.cost() as usize,
         StreamQueryResponse::Names(names) => {

@@ -542,7 +542,9 @@ fn settle(
     let malformed = |text: &str| Failure::new(Code::InvalidArgument, text);
     let (ack, nak) = match request.request {
         Some(IncomingCall::Ack(ack)) => (ack, None),
-        Some(IncomingCall::Nak(nak)) => (nak.delivery.unwrap_or_default(), Some(nak.pause_ms)),
+        Some(IncomingCall::Nak(nak)) => {
+            (nak.delivery.unwrap_or_default(), Some((nak.pause_ms, nak.reason)))
+        }
         Some(IncomingCall::Join(_)) => return Err(malformed("a call joins one consumer only")),
         None => return Err(malformed("the request is empty or of an unknown type")),
     };
@@ -554,7 +556,9 @@ fn settle(
             let Some(delivery) = delivery else { return Ok(false) };
             let settled = match nak {
                 None => delivery.ack().await,
-                Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
+                Some((pause_ms, reason)) => {
+                    delivery.nak_with_reason(pause_ms.map(Duration::from_millis), &reason).await
+                }
             };
             match settled {
                 Err(failure) if failure.code == Code::PreconditionFailed => {

@@ -284,7 +284,7 @@ impl StateMachine {
     /// Checks the stream records against memory, and the messages against their streams.
     fn check_streams(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let wanted = self.streams.inspect(scope, self.counters.rules);
+        let wanted = self.streams.inspect(scope, self.counters.rules, self.intents.resources());
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
         self.check_records(view, "records of streams", keys::STREAM..keys::CONTROL + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;

@@ -5,6 +5,7 @@ use atoll_api::control_op::ControlOp;
 use atoll_api::description::Target;
 use atoll_api::message_ttl::is_ttl_header;
 use atoll_api::pull_op::{PullOp, Verdict};
+use atoll_api::queue_op::QueueOp;
 use atoll_api::{Decision, Expiry, IntentOp, NewMessage, Op, StreamOp, StreamStep, TxnOp};
 use atoll_base::Feature;
 use bytes::Bytes;
@@ -22,12 +23,16 @@ impl StateMachine {
             Op::Intent(IntentOp::Resolve { txn, decision: Decision::Commit, .. }) => {
                 self.intents.intents().get(txn).is_some_and(|it| self.has_duration(&it.part))
             }
-            Op::Stream(StreamOp::Nak { pause_ms: Some(1..), .. }) => self.has_dated_retries(),
+            Op::Stream(
+                StreamOp::Nak { pause_ms: Some(1..), .. }
+                | StreamOp::Fail { pause_ms: Some(1..), .. },
+            ) => self.has_dated_retries(),
             Op::Stream(StreamOp::Control { op: ControlOp::Pause(until), .. }) => {
                 matches!(until, Some(Expiry::After(_)))
             }
             Op::Stream(StreamOp::Control { op: ControlOp::SetSchedule(_), .. }) => true,
             Op::Stream(StreamOp::Control { stream, op: ControlOp::Advance(_), .. })
+            | Op::Stream(StreamOp::Queue { stream, op: QueueOp::RunNow(_) })
             | Op::Stream(StreamOp::Redrive { stream, .. }) => self.streams.has_max_age(stream),
             Op::Stream(StreamOp::Pull { op: PullOp::Settle { verdicts, .. }, .. }) => {
                 verdicts.iter().any(|(_, it)| matches!(it, Verdict::Nak { delay_ms: 1.. }))
@@ -35,6 +40,7 @@ impl StateMachine {
             Op::Stream(StreamOp::Pull { op: PullOp::SettleDated { verdicts, .. }, .. }) => {
                 verdicts.iter().any(|(_, it, _)| matches!(it, Verdict::Nak { delay_ms: 1.. }))
             }
+            Op::Stream(StreamOp::Queue { op: QueueOp::PublishAt { .. }, .. }) => true,
             op => {
                 let command = op.describe();
                 let conditional = command.conditional_messages.iter().map(|it| &it.message);
@@ -51,8 +57,18 @@ impl StateMachine {
     fn has_duration(&self, txn: &TxnOp) -> bool {
         txn.any_step(|step| match step.on_stream() {
             Some(StreamStep::Publish { stream, message }) => self.is_timed(stream, message),
-            Some(StreamStep::Nak { pause_ms: Some(1..), .. }) => self.has_dated_retries(),
-            Some(StreamStep::Ack(_) | StreamStep::Nak { .. }) | None => step.describe().has_ttl,
+            Some(StreamStep::PublishAt { .. }) => true,
+            Some(
+                StreamStep::Nak { pause_ms: Some(1..), .. }
+                | StreamStep::Fail { pause_ms: Some(1..), .. },
+            ) => self.has_dated_retries(),
+            Some(
+                StreamStep::Ack(_)
+                | StreamStep::Nak { .. }
+                | StreamStep::Fail { .. }
+                | StreamStep::Cancel { .. },
+            )
+            | None => step.describe().has_ttl,
         })
     }
 

@@ -32,6 +32,7 @@ impl<'a> ApplyBatch<'a> {
             scope: &kv.scope,
             limits: &kv.limits,
             leases: &kv.leases,
+            locked: self.intents.resources(),
             counters: &mut kv.counters,
             overlay: &mut kv.overlay,
             effects: &mut self.effects,

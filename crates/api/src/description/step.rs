@@ -76,6 +76,20 @@ impl TxnStep {
                 feature: Some(Feature::NaksInTransactions),
                 ..on(StepTarget::Stream(step))
             },
+            Self::Stream(step @ StreamStep::Fail { .. }) => StepDescription {
+                feature: Some(Feature::JobErrors),
+                ..on(StepTarget::Stream(step))
+            },
+            Self::Stream(step @ StreamStep::Cancel { .. }) => StepDescription {
+                feature: Some(Feature::QueuedJobs),
+                ..on(StepTarget::Stream(step))
+            },
+            Self::Stream(step @ StreamStep::PublishAt { message, .. }) => StepDescription {
+                needs_read: false,
+                added_bytes: Some(message.cost() as usize),
+                feature: Some(Feature::QueuedJobs),
+                ..on(StepTarget::Stream(step))
+            },
             Self::Txn(inner) => on(StepTarget::Txn(inner)),
         }
     }

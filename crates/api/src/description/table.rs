@@ -18,8 +18,9 @@ use crate::load_op::{LoadData, LoadOp};
 use crate::lock_op::{AcquireOp, LockOp};
 use crate::pull_load::PullLoad;
 use crate::pull_op::PullOp;
+use crate::queue_op::QueueOp;
 use crate::resource::Resource;
-use crate::stream_op::{StreamOp, WorkerReport, WorkerState};
+use crate::stream_op::{StreamOp, WorkerReport, WorkerState, stream_home};
 
 const LEADER_EXPIRES: Proposer = Proposer::Leader("proposes expiries");
 const LEADER_RESHAPES: Proposer = Proposer::Leader("proposes splits and merges");
@@ -109,9 +110,11 @@ impl Op {
             Self::Lock(LockOp::Acquire(_)) => "Acquire",
             Self::Lock(_) => "Lock",
             Self::Stream(
-                StreamOp::Publish { .. } | StreamOp::Pull { op: PullOp::Publish(_), .. },
+                StreamOp::Publish { .. }
+                | StreamOp::Pull { op: PullOp::Publish(_), .. }
+                | StreamOp::Queue { op: QueueOp::PublishAt { .. }, .. },
             ) => "Publish",
-            Self::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. }) => "Ack",
+            Self::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. } | StreamOp::Fail { .. }) => "Ack",
             Self::Stream(_) => "Stream",
             Self::Compact { .. }
             | Self::ExpireSessions { .. }
@@ -182,10 +185,13 @@ impl StreamOp {
                 resource: Some(Resource::Workers(stream.clone(), consumer.clone())),
                 ..read_write(Space::Frees)
             },
-            Self::Ack(delivery) | Self::Nak { delivery, .. } => Description {
-                resource: Some(Resource::Delivery(delivery.clone())),
-                ..read_write(Space::Frees)
-            },
+            Self::Ack(delivery) | Self::Nak { delivery, .. } | Self::Fail { delivery, .. } => {
+                Description {
+                    extension: matches!(self, Self::Fail { .. }).then_some(Feature::JobErrors),
+                    resource: Some(Resource::Delivery(delivery.clone())),
+                    ..read_write(Space::Frees)
+                }
+            }
             Self::EndBackoff { .. } => timer(),
             Self::EndHold { delivery, .. } => {
                 Description { resource: Some(Resource::Delivery(delivery.clone())), ..timer() }
@@ -198,6 +204,17 @@ impl StreamOp {
                 extension: Some(Feature::Redrives),
                 resource: Some(Resource::Tail(stream.clone())),
                 ..read_write(Space::Grows)
+            },
+            Self::Queue { stream, op } => Description {
+                extension: Some(Feature::QueuedJobs),
+                resource: Some(Resource::Tail(stream_home(stream))),
+                ..match op {
+                    QueueOp::Cancel(_) | QueueOp::Purge { .. } => read_write(Space::Frees),
+                    QueueOp::RunNow(_) => read_write(Space::Grows),
+                    QueueOp::PublishAt { messages, .. } => {
+                        Description { messages, ..base(Right::Write, Right::Write, Space::Grows) }
+                    }
+                }
             },
             Self::Pull { stream, op } => Description::pull(stream, op),
             Self::Control { stream, op, .. } => Description::control(stream, op),
@@ -512,9 +529,16 @@ impl<'a> Description<'a> {
     }
 }
 
-/// The feature of the first step that has one of its own.
+/// The feature of the first step among those of the newest format.
 fn newer_steps(txn: &TxnOp) -> Option<Feature> {
-    txn.find_step(&mut |step| step.describe().feature)
+    let mut newest: Option<Feature> = None;
+    txn.for_each_step(|step| {
+        let feature = step.describe().feature;
+        if feature.map(Feature::format) > newest.map(Feature::format) {
+            newest = feature;
+        }
+    });
+    newest
 }
 
 /// Whether the transaction deletes keys and writes none.

@@ -45,11 +45,14 @@ fn fits(refusal: Option<Refusal<'_>>, text: &str, step: &TxnStep) -> bool {
         TxnStep::Stream(step) => {
             let stream = &step.stream().escape_ascii().to_string();
             let is_own = match step {
-                StreamStep::Publish { message, .. } => {
+                StreamStep::Publish { message, .. } | StreamStep::PublishAt { message, .. } => {
                     text.starts_with(&format!("stream {stream} is "))
                         || has_size("message", message.cost() as usize)
                 }
-                StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
+                StreamStep::Cancel { .. } => false,
+                StreamStep::Ack(delivery)
+                | StreamStep::Nak { delivery, .. }
+                | StreamStep::Fail { delivery, .. } => {
                     let (offset, token) = (delivery.offset, delivery.token.0);
                     refusal == Some(Refusal::MessageLost { offset, stream, token })
                 }

@@ -249,6 +249,7 @@ async fn read_stream(
             pull,
             consumer_count: 0,
             controls: Vec::new(),
+            errors: Vec::new(),
         });
     }
     let pull = stream.pull_consumers(Bytes::new(), expected);

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use atoll_api::TxnOp;
 use atoll_backup_files::error::BackupError;
-use atoll_backup_files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease};
+use atoll_backup_files::manifest::{DataFile, ERROR_FILES, Manifest, SavedKeyspace, SavedLease};
 use atoll_backup_files::merge::Part;
 use atoll_base::Feature;
 use atoll_cluster::catalog::balance::KeyspacePolicy;
@@ -397,6 +397,12 @@ async fn load_streams(
 ) -> Result<(), BackupError> {
     let mut buckets = Buckets::default();
     for file in files {
+        if file.name.starts_with(ERROR_FILES)
+            && !transfer.client.catalog().format().has(Feature::JobErrors)
+        {
+            transfer.note(format!("{}: the last errors of jobs need format 6", file.name));
+            continue;
+        }
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
         while let Some(mut block) = blocking(|| blocks.next_block())? {
             buckets.continue_at(loader.revision(), &mut block);

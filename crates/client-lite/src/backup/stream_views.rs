@@ -294,7 +294,28 @@ impl View {
                 other => return Err(unexpected("a list of schedules and limits", &other)),
             };
         }
+        if self.transfer.client.catalog().format().has(Feature::JobErrors) {
+            self.add_errors(name, &mut saved).await?;
+        }
         Ok(saved)
+    }
+
+    async fn add_errors(&self, name: &Bytes, saved: &mut SavedStream) -> Result<(), Failure> {
+        for info in &saved.info.consumers {
+            let is_pull = saved.pull.iter().any(|it| it.name == info.name);
+            let mut next = info.unacknowledged.first().copied().filter(|_| !is_pull);
+            while let Some(from) = next {
+                let (stream, consumer) = (name.clone(), info.name.clone());
+                match self.read(ViewQuery::Errors { stream, consumer, from }).await? {
+                    ViewResponse::Errors(page, rest) => {
+                        saved.errors.push((info.name.clone(), page));
+                        next = rest;
+                    }
+                    other => return Err(unexpected("a list of errors", &other)),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Completes the unacknowledged offsets of a consumer.

@@ -1,8 +1,10 @@
 //! A message in the hands of the program, and its acknowledgement.
 
+use std::borrow::Cow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_api::queued_job::{QueuedJobId, cut_error};
 use atoll_api::{Delivery as Given, DeliveryId, Message, StreamOp};
 use atoll_base::{Code, Failure, Happened};
 use atoll_client_connection::clock::millis;
@@ -17,11 +19,15 @@ use crate::kv::keyspace::Keyspace;
 use crate::locks::LeaseState;
 
 /// What the program has said about a message.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Verdict {
     Ack,
-    Nak(Option<Duration>),
+    /// With its reason.
+    Nak(Option<Duration>, Cow<'static, str>),
 }
+
+const DROPPED: Verdict =
+    Verdict::Nak(None, Cow::Borrowed("the program dropped the job without acknowledging it"));
 
 /// A delivery that the shard has not confirmed as over.
 struct Unsettled {
@@ -70,8 +76,7 @@ impl Delivery {
         let token = token_with_partition(given.token, partition.unwrap_or(0));
         let consumer = membership.consumer.clone();
         let id = DeliveryId { stream, consumer, offset: given.message.offset, token };
-        let unsettled =
-            Unsettled { verdict: Verdict::Nak(None), is_uncertain: false, _running: running };
+        let unsettled = Unsettled { verdict: DROPPED, is_uncertain: false, _running: running };
         let settlement = Arc::new(Settlement(Mutex::new(Some(unsettled))));
         Self { membership, acks, partition, given, id, held_since, settlement }
     }
@@ -106,6 +111,12 @@ impl Delivery {
     #[must_use]
     pub fn id(&self) -> &DeliveryId {
         &self.id
+    }
+
+    /// The id of the message as a job of its stream.
+    #[must_use]
+    pub fn job_id(&self) -> QueuedJobId {
+        QueuedJobId::new(self.partition, self.id.offset)
     }
 
     /// Whether the consumer processes the messages of one key one at a time.
@@ -208,18 +219,43 @@ impl Delivery {
     /// # Errors
     /// As [`Delivery::ack`].
     pub async fn try_nak(&self, pause: Option<Duration>) -> Result<(), Failure> {
-        self.settle(Verdict::Nak(pause)).await
+        self.try_nak_with_reason(pause, "").await
+    }
+
+    /// As [`Delivery::nak`], and `reason` becomes the job's last error. It is cut to
+    /// [`JOB_ERROR_BYTES_MAX`](crate::JOB_ERROR_BYTES_MAX), and left out before cluster format 6.
+    ///
+    /// # Errors
+    /// As [`Delivery::ack`].
+    pub async fn nak_with_reason(
+        self,
+        pause: Option<Duration>,
+        reason: &str,
+    ) -> Result<(), Failure> {
+        self.try_nak_with_reason(pause, reason).await
+    }
+
+    /// As [`Delivery::nak_with_reason`], but the call can be repeated after an error.
+    ///
+    /// # Errors
+    /// As [`Delivery::ack`].
+    pub async fn try_nak_with_reason(
+        &self,
+        pause: Option<Duration>,
+        reason: &str,
+    ) -> Result<(), Failure> {
+        self.settle(Verdict::Nak(pause, cut_error(reason).to_owned().into())).await
     }
 
     async fn settle(&self, verdict: Verdict) -> Result<(), Failure> {
         if let Some(unsettled) = &mut *self.settlement.lock() {
             // The call may be cancelled.
-            unsettled.verdict = verdict;
+            unsettled.verdict = verdict.clone();
         }
         let stream = &self.membership.stream;
         let result = match verdict {
             Verdict::Ack => self.acks.ack(stream, self.own_id()).await,
-            Verdict::Nak(_) => stream.command(self.op(verdict)).await.map(drop),
+            Verdict::Nak(..) => stream.command(self.op(&verdict)).await.map(drop),
         };
         let mut result = result.map_err(|it| stream.keyspace.lost_if_replaced(it));
         let mut state = self.settlement.lock();
@@ -227,7 +263,7 @@ impl Delivery {
             (Err(failure), Some(unsettled)) if failure.code != Code::PreconditionFailed => {
                 unsettled.is_uncertain |= failure.happened != Happened::No;
                 if let Verdict::Ack = verdict {
-                    unsettled.verdict = Verdict::Nak(None);
+                    unsettled.verdict = DROPPED;
                 }
             }
             (Err(failure), Some(Unsettled { is_uncertain: true, .. })) => {
@@ -243,11 +279,11 @@ impl Delivery {
         self.settlement.mark_settled();
     }
 
-    fn op(&self, verdict: Verdict) -> StreamOp {
+    fn op(&self, verdict: &Verdict) -> StreamOp {
         match verdict {
             Verdict::Ack => StreamOp::Ack(self.own_id()),
-            Verdict::Nak(pause) => {
-                StreamOp::Nak { delivery: self.own_id(), pause_ms: pause.map(millis) }
+            Verdict::Nak(pause, reason) => {
+                self.membership.stream.nak_op(self.own_id(), pause.map(millis), reason)
             }
         }
     }
@@ -257,7 +293,7 @@ impl Drop for Delivery {
     fn drop(&mut self) {
         let Some(verdict) = self.settlement.lock().take().map(|it| it.verdict) else { return };
         let runtime = &self.keyspace().inner().runtime;
-        let (membership, op) = (Arc::clone(&self.membership), self.op(verdict));
+        let (membership, op) = (Arc::clone(&self.membership), self.op(&verdict));
         runtime.spawn(async move { drop(membership.command_until_answered(op).await) });
     }
 }

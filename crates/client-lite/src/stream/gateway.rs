@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::queued_job::cut_error;
 use atoll_api::{Delivery, DeliveryId, StreamOp, Token, Worker};
-use atoll_base::Failure;
+use atoll_base::{Failure, Feature};
 use atoll_cluster::catalog::partitions::token_and_partition;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -23,6 +24,17 @@ impl Stream {
     /// Applies a command to this ordinary stream or partition.
     pub async fn apply(&self, op: StreamOp) -> Result<(), Failure> {
         self.command(op).await.map(drop)
+    }
+
+    /// The command for a nak. It has the reason if the cluster's format allows that.
+    #[must_use]
+    pub fn nak_op(&self, delivery: DeliveryId, pause_ms: Option<u64>, reason: &str) -> StreamOp {
+        if reason.is_empty()
+            || !self.keyspace.inner().map.load().catalog.format().has(Feature::JobErrors)
+        {
+            return StreamOp::Nak { delivery, pause_ms };
+        }
+        StreamOp::Fail { delivery, pause_ms, reason: cut_error(reason).to_owned() }
     }
 
     /// Applies the command that `op` makes for a delivery, in the delivery's partition.

@@ -6,6 +6,7 @@ mod controls;
 mod creation;
 mod delivery;
 mod gateway;
+mod jobs;
 mod membership;
 mod partition_reader;
 mod partitions;
@@ -33,6 +34,8 @@ use futures_util::future::join_all;
 pub use consumer::{Consumer, ConsumerBuilder};
 pub use delivery::Delivery;
 pub(crate) use delivery::Settlement;
+pub use jobs::PublishedJob;
+pub(crate) use jobs::timestamp;
 pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
@@ -381,14 +384,18 @@ impl Stream {
     }
 
     async fn command(&self, op: StreamOp) -> Result<StreamReply, Failure> {
+        match self.reply_to(op).await? {
+            Reply::Stream(reply) => Ok(reply),
+            other => Err(unexpected("a command on a stream", &other)),
+        }
+    }
+
+    async fn reply_to(&self, op: StreamOp) -> Result<Reply, Failure> {
         let home = self.home();
         let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let deadline = self.keyspace.deadline();
         let op = self.keyspace.with_owner(Op::Stream(op));
-        match self.keyspace.inner().command(dest, op, deadline).await?.reply {
-            Reply::Stream(reply) => Ok(reply),
-            other => Err(unexpected("a command on a stream", &other)),
-        }
+        Ok(self.keyspace.inner().command(dest, op, deadline).await?.reply)
     }
 
     async fn query(&self, query: StreamQuery) -> Result<StreamQueryResponse, Failure> {

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, TxnStep};
 use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
-use atoll_client_connection::ids::random;
 use atoll_cluster::call::{Call, IdPool, moved};
-use atoll_cluster::catalog::partitions::PartitionedStreams;
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
+use super::routing::has_unrouted_publish;
 use super::terms::Terms;
 use super::ticket::with_ticket;
 use crate::rpc::call::{Inner, Where, unexpected};
@@ -37,8 +36,16 @@ impl Inner {
             return self.attempt_routed(plan, terms).await;
         }
         let known = self.map.load().catalog.partitioned().clone();
-        let routed = to_partitions(plan, &known)?;
-        let outcome = Box::pin(self.attempt_routed(&routed, terms)).await;
+        let outcome = match self.route_stream_steps(plan, &known, terms.partitions) {
+            Ok(routed) => {
+                // A node with a newer catalog would choose partitions, and not report them.
+                let may_delegate = terms.may_delegate
+                    && (terms.partitions.is_none() || !has_unrouted_publish(plan, &known));
+                let terms = Terms { partitions: None, may_delegate, ..terms };
+                Box::pin(self.attempt_routed(&routed, terms)).await
+            }
+            Err(failure) => Err(failure),
+        };
         // A stream may be missing because this client does not know yet where it is.
         if let Ok(Outcome::Failed(failure, _)) | Err(failure) = &outcome
             && (failure.code, failure.happened) == (Code::NotFound, Happened::No)
@@ -66,6 +73,7 @@ impl Inner {
             (division, map.has_regions)
         };
         if has_regions
+            && terms.may_delegate
             && once.is_none()
             && priority.is_none()
             && matches!(division, Ok(Division::Several(_) | Division::ReadFirst))
@@ -212,17 +220,6 @@ impl Inner {
             Err(failure) => Err(failure.with_happened(Happened::No)),
         }
     }
-}
-
-/// The plan with its steps on partitioned streams sent to their partitions.
-fn to_partitions(plan: &Plan, streams: &PartitionedStreams) -> Result<Plan, Failure> {
-    let (mut plan, any) = (plan.clone(), random());
-    for step in plan.then.iter_mut().chain(&mut plan.otherwise) {
-        if let Some(routed) = streams.route(step, any)? {
-            *step = routed;
-        }
-    }
-    Ok(plan)
 }
 
 fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {

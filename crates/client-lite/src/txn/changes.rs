@@ -9,7 +9,7 @@ use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
-use super::publication::Publication;
+use super::publication::{Cancellation, Publication};
 use crate::rpc::keys::Keys;
 
 /// Cached reads and buffered writes for one keyspace.
@@ -24,6 +24,8 @@ pub(super) struct Changes {
     pub(super) messages: Vec<StreamStep>,
     /// One for each publish among `messages`.
     pub(super) publications: Vec<Publication>,
+    /// One for each cancel among `messages`.
+    pub(super) cancellations: Vec<Cancellation>,
 }
 
 impl Changes {

@@ -8,20 +8,22 @@ mod delegate;
 mod increment;
 pub(crate) mod once;
 pub(crate) mod publication;
+mod routing;
 pub(crate) mod scan;
 mod terms;
 pub(crate) mod ticket;
 pub(crate) mod transaction;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
+use atoll_api::queued_job::QueuedJobId;
 use atoll_api::released::{TxnOp, TxnStep};
 use atoll_api::{
     Command, CommandId, Compare, Expiry, KeyEnd, NewMessage, Op, PutOp, RangeQuery, Refused, Reply,
     StreamStep, TxnResult, TxnStep as Step,
 };
-use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::Plan;
@@ -30,11 +32,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::changes::span;
+use self::routing::ChosenPartitions;
 use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
-use crate::stream::{Delivery, Settlement};
+use crate::stream::{Delivery, PublishedJob, Settlement, timestamp};
 
 /// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
 /// otherwise. It is atomic across shards and keyspaces.
@@ -127,17 +130,20 @@ impl Keyspace {
         self.decide(op).await.map_err(|it| it.0)
     }
 
-    /// For gateways: as [`Keyspace::transact_op`]. With an id, `op` goes unchanged to the key's shard.
+    /// For gateways: as [`Keyspace::transact_op`]. With an id, `op` goes undivided to the key's shard.
     #[doc(hidden)]
     pub async fn carry_out_txn(
         &self,
-        op: atoll_api::TxnOp,
+        mut op: atoll_api::TxnOp,
         id: Option<(CommandId, Bytes)>,
     ) -> Result<Reply, Refused> {
         let Some((id, key)) = id else {
             let TxnResponse { revision, succeeded, results, .. } = self.decide(op).await?;
             return Ok(Reply::Txn { revision, succeeded, results });
         };
+        for step in op.then.iter_mut().chain(&mut op.otherwise) {
+            self.inner().drop_unsupported_reasons(step);
+        }
         let body = RequestBody::Command(Command { id: Some(id), op: self.guard(Op::Txn(op)) });
         let dest = Where::Key { keyspace: self.target(), key: &key };
         let mut call = Call::of(&body);
@@ -255,6 +261,27 @@ impl Txn {
         self.push(Step::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
+    /// As [`Txn::publish`], for a message that is due at `time` instead of after its delay. Needs
+    /// cluster format 6.
+    #[must_use]
+    pub fn publish_at(
+        self,
+        stream: impl Into<Bytes>,
+        message: NewMessage,
+        time: SystemTime,
+    ) -> Self {
+        let due = timestamp(time);
+        self.push(Step::Stream(StreamStep::PublishAt { stream: stream.into(), message, due }))
+    }
+
+    /// Adds a step that cancels a job, as [`Stream::cancel_job`](crate::Stream::cancel_job) does. Its
+    /// result is a [`TxnResult::Delete`] of one job. If it comes too late, the count is 0, and the other
+    /// steps still apply. Needs cluster format 6.
+    #[must_use]
+    pub fn cancel_job(self, stream: impl Into<Bytes>, job: QueuedJobId) -> Self {
+        self.push(Step::Stream(StreamStep::Cancel { stream: stream.into(), job }))
+    }
+
     /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
     /// transaction fails with `PreconditionFailed`.
     #[must_use]
@@ -266,7 +293,18 @@ impl Txn {
     /// fails like [`Txn::ack`]. Needs cluster format 5.
     #[must_use]
     pub fn nak(self, delivery: &Delivery, pause: Option<Duration>) -> Self {
-        self.settle(delivery, nak_step(delivery, pause))
+        self.nak_with_reason(delivery, pause, "")
+    }
+
+    /// As [`Txn::nak`], with a reason as in [`Delivery::nak_with_reason`].
+    #[must_use]
+    pub fn nak_with_reason(
+        self,
+        delivery: &Delivery,
+        pause: Option<Duration>,
+        reason: &str,
+    ) -> Self {
+        self.settle(delivery, nak_step(delivery, pause, reason))
     }
 
     fn settle(mut self, delivery: &Delivery, step: StreamStep) -> Self {
@@ -292,12 +330,30 @@ impl Txn {
     /// failure contains a [`TxnTicket`](crate::TxnTicket). `ReplyForgotten` if it was applied
     /// but its results are lost, as when the node that coordinated it in another region fails.
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
+        Ok(self.commit_noting(None).await?.0)
+    }
+
+    /// As [`Txn::commit`], and returns the job of each publish that ran, in order. Those of nested
+    /// transactions are left out.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`].
+    pub async fn commit_with_jobs(self) -> Result<(TxnResponse, Vec<PublishedJob>), Failure> {
+        self.commit_noting(Some(&ChosenPartitions::default())).await
+    }
+
+    async fn commit_noting(
+        self,
+        partitions: Option<&ChosenPartitions>,
+    ) -> Result<(TxnResponse, Vec<PublishedJob>), Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
-        let terms = Terms { user: self.home.user.as_deref(), ..Terms::until(deadline) };
+        let terms = Terms { user: self.home.user.as_deref(), partitions, ..Terms::until(deadline) };
         let response = self.home.inner().decide(&plan, terms).await.map_err(|it| it.0)?;
         self.note_acknowledged(response.succeeded);
-        Ok(response)
+        let first_step = if response.succeeded { 0 } else { plan.then.len() };
+        let jobs = partitions.map(|it| it.jobs(first_step, &response.results)).unwrap_or_default();
+        Ok((response, jobs))
     }
 
     /// Builds the plan, resolving keyspace names to ids.
@@ -321,11 +377,11 @@ impl Txn {
 }
 
 fn expiry_at(time: SystemTime) -> Expiry {
-    Expiry::At(Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())))
+    Expiry::At(timestamp(time))
 }
 
-fn nak_step(delivery: &Delivery, pause: Option<Duration>) -> StreamStep {
-    StreamStep::Nak { delivery: delivery.own_id(), pause_ms: pause.map(millis) }
+fn nak_step(delivery: &Delivery, pause: Option<Duration>, reason: &str) -> StreamStep {
+    StreamStep::nak_with_reason(delivery.own_id(), pause.map(millis), reason)
 }
 
 /// Refuses the acknowledgement of a message that was delivered in an earlier keyspace of this name.

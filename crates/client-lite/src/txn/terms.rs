@@ -5,6 +5,7 @@ use atoll_cluster::reservation::Tries;
 use tokio::time::Instant;
 
 use super::contention::Priority;
+use super::routing::ChosenPartitions;
 
 /// How a plan is committed.
 #[derive(Clone, Copy)]
@@ -14,6 +15,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) selected: Option<bool>,
     /// Whether a commit is reported as a failure if the results of its steps are lost.
     pub(crate) needs_results: bool,
+    /// Whether a node in another region may coordinate it.
+    pub(crate) may_delegate: bool,
     /// The user of a gateway.
     pub(crate) user: Option<&'a str>,
     /// The caller's id, and the key whose shard records its outcome.
@@ -22,6 +25,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) priority: Option<&'a Priority>,
     /// The earlier tries of a gateway's caller.
     pub(crate) tries: Option<Tries>,
+    /// Where each attempt notes the partitions of its messages, if the caller wants their job ids.
+    pub(crate) partitions: Option<&'a ChosenPartitions>,
     pub(crate) deadline: Instant,
 }
 
@@ -30,10 +35,12 @@ impl Terms<'_> {
         Self {
             selected: None,
             needs_results: true,
+            may_delegate: true,
             user: None,
             once: None,
             priority: None,
             tries: None,
+            partitions: None,
             deadline,
         }
     }

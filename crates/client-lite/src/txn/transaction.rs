@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use atoll_api::increment::Increment;
+use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
     Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, StreamStep,
     TxnResult,
@@ -21,14 +22,15 @@ use tokio::time::Instant;
 
 use super::changes::Changes;
 use super::contention::Contention;
-use super::publication::Publication;
+use super::publication::{Cancellation, Publication};
+use super::routing::ChosenPartitions;
 use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
-use crate::stream::{Delivery, Settlement};
+use crate::stream::{Delivery, Settlement, timestamp};
 use crate::txn::{check_deliveries, expiry_at, nak_step};
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
@@ -111,20 +113,26 @@ impl Client {
     async fn commit(&self, state: State, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
         let State { keyspaces, unchanged, guards, settled, delivered_in, .. } = state;
         let (mut then, mut publications) = (Vec::new(), Vec::new());
+        let mut cancellations = Vec::new();
         for (name, mut changes) in keyspaces {
             let id = self.inner().keyspace_id(&name, terms.deadline).await?;
             check_deliveries(&delivered_in, &name, id)?;
             publications.append(&mut changes.publications);
+            cancellations.append(&mut changes.cancellations);
             then.extend(changes.into_steps().into_iter().map(|step| (id, step)));
         }
         if then.is_empty() {
             return self.check(unchanged, terms).await;
         }
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
+        let chosen = ChosenPartitions::default();
+        let partitions = publications.iter().any(Publication::is_awaited).then_some(&chosen);
+        let terms = Terms { partitions, ..terms };
         let attempt = self.commit_plan(&plan, terms).await?;
         if let Ok(results) = &attempt {
             settled.iter().for_each(|it| it.mark_settled());
-            Publication::complete(&publications, results);
+            Publication::complete(&publications, chosen.jobs(0, results));
+            Cancellation::complete(&cancellations, &plan, results);
         }
         Ok(attempt.err())
     }
@@ -315,9 +323,43 @@ impl Transaction {
         stream: impl Into<Bytes>,
         message: NewMessage,
     ) -> Publication {
+        self.add_publish(keyspace, StreamStep::Publish { stream: stream.into(), message })
+    }
+
+    /// As [`Transaction::publish_with_result`], for a message that is due at `time` instead of after
+    /// its delay. Needs cluster format 6.
+    pub fn publish_at(
+        &self,
+        keyspace: &str,
+        stream: impl Into<Bytes>,
+        message: NewMessage,
+        time: SystemTime,
+    ) -> Publication {
+        let due = timestamp(time);
+        self.add_publish(keyspace, StreamStep::PublishAt { stream: stream.into(), message, due })
+    }
+
+    /// Cancels a job when the transaction is committed, as
+    /// [`Stream::cancel_job`](crate::Stream::cancel_job) does. The transaction also commits if that
+    /// comes too late. Needs cluster format 6.
+    pub fn cancel_job(
+        &self,
+        keyspace: &str,
+        stream: impl Into<Bytes>,
+        job: QueuedJobId,
+    ) -> Cancellation {
+        let cancellation = Cancellation::new();
+        self.with(keyspace, |changes| {
+            changes.messages.push(StreamStep::Cancel { stream: stream.into(), job });
+            changes.cancellations.push(cancellation.clone());
+        });
+        cancellation
+    }
+
+    fn add_publish(&self, keyspace: &str, step: StreamStep) -> Publication {
         let publication = Publication::new();
         self.with(keyspace, |changes| {
-            changes.messages.push(StreamStep::Publish { stream: stream.into(), message });
+            changes.messages.push(step);
             changes.publications.push(publication.clone());
         });
         publication
@@ -332,7 +374,12 @@ impl Transaction {
     /// Postpones a message when the transaction is committed: it comes again after `pause`, as
     /// after [`Delivery::nak`]. Fails like [`Transaction::ack`]. Needs cluster format 5.
     pub fn nak(&self, delivery: &Delivery, pause: Option<Duration>) {
-        self.settle(delivery, nak_step(delivery, pause));
+        self.nak_with_reason(delivery, pause, "");
+    }
+
+    /// As [`Transaction::nak`], with a reason as in [`Delivery::nak_with_reason`].
+    pub fn nak_with_reason(&self, delivery: &Delivery, pause: Option<Duration>, reason: &str) {
+        self.settle(delivery, nak_step(delivery, pause, reason));
     }
 
     fn settle(&self, delivery: &Delivery, step: StreamStep) {

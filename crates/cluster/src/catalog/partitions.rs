@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    DeliveryId, NewMessage, StreamOptions, StreamStep, Token, TxnOp, TxnStep, dead_letters_of,
-    is_dead_letters, stream_home,
+    NewMessage, StreamOptions, StreamStep, Token, TxnOp, TxnStep, dead_letters_of, is_dead_letters,
+    stream_home,
 };
 use atoll_base::checksum::crc32c;
 use atoll_base::codec::{Reader, Writer};
@@ -131,21 +131,27 @@ impl Partitions {
     }
 
     /// The same step on its partition.
-    fn route(&self, step: &StreamStep, any: u64) -> StreamStep {
-        let in_partition = |id: &DeliveryId| {
-            let (token, partition) = token_and_partition(id.token);
-            DeliveryId { stream: self.name_of(&id.stream, partition), token, ..id.clone() }
-        };
-        match step {
-            StreamStep::Publish { stream, message } => StreamStep::Publish {
-                stream: self.name_of(stream, partition_of(message, self.count, any)),
-                message: message.clone(),
-            },
-            StreamStep::Ack(id) => StreamStep::Ack(in_partition(id)),
-            StreamStep::Nak { delivery, pause_ms } => {
-                StreamStep::Nak { delivery: in_partition(delivery), pause_ms: *pause_ms }
+    fn route(&self, step: &StreamStep, any: u64) -> Result<StreamStep, Failure> {
+        let mut step = step.clone();
+        match &mut step {
+            StreamStep::Publish { stream, message }
+            | StreamStep::PublishAt { stream, message, .. } => {
+                *stream = self.name_of(stream, partition_of(message, self.count, any));
+            }
+            StreamStep::Ack(delivery)
+            | StreamStep::Nak { delivery, .. }
+            | StreamStep::Fail { delivery, .. } => {
+                let (token, partition) = token_and_partition(delivery.token);
+                delivery.stream = self.name_of(&delivery.stream, partition);
+                delivery.token = token;
+            }
+            StreamStep::Cancel { stream, job } => {
+                let partition = job.partition.unwrap_or(0);
+                *job = job.within_partition(stream, self.count)?;
+                *stream = self.name_of(stream, partition);
             }
         }
+        Ok(step)
     }
 }
 
@@ -182,7 +188,8 @@ impl PartitionedStreams {
     /// places messages without a key or id.
     ///
     /// # Errors
-    /// `Unsupported` for such a step in a nested transaction, which has one keyspace.
+    /// `Unsupported` for such a step in a nested transaction, which has one keyspace; `NotFound` for
+    /// the cancel of a job that names none of the partitions.
     pub fn route(
         &self,
         (parent, step): &(KeyspaceId, TxnStep),
@@ -192,8 +199,8 @@ impl PartitionedStreams {
             self.check_unused(*parent, inner, "a nested transaction")?;
         }
         let Some(step) = step.on_stream() else { return Ok(None) };
-        let stream = self.visible(*parent, step.stream());
-        Ok(stream.map(|it| (it.keyspace, TxnStep::Stream(it.route(step, any)))))
+        let Some(stream) = self.visible(*parent, step.stream()) else { return Ok(None) };
+        Ok(Some((stream.keyspace, TxnStep::Stream(stream.route(step, any)?))))
     }
 
     /// Checks that a transaction that can't be routed has no step on a partitioned stream.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_base::{ShardId, Time, Timestamp};
 use atoll_cluster::usage::{QueueProblem, QueueProblemKind};
 use atoll_state_machine::stream::PendingWork;
+use atoll_storage::Engine;
 use bytes::Bytes;
 
 use crate::strict::replica::Replica;
@@ -23,6 +24,8 @@ const RECENT_MS: u64 = 3_600_000;
 const CONSUMERS_MAX: usize = 2000;
 /// The problems that one shard reports.
 const PROBLEMS_MAX: usize = 32;
+/// What one look reads of delayed messages, about. Each search may use half of what is left.
+const SEARCHED_BYTES_MAX: u64 = 8 << 20;
 
 /// A shard, a stream and a consumer.
 type ConsumerId = (ShardId, Bytes, Bytes);
@@ -34,12 +37,16 @@ pub(super) struct QueueMonitor {
     /// The work of each consumer that has some, and the look since which it is unchanged.
     pending: BTreeMap<ConsumerId, (PendingWork, Time)>,
     problems: Vec<QueueProblem>,
+    /// Where the search for a due message continues, for consumers that may have only delayed ones.
+    searches: BTreeMap<ConsumerId, u64>,
+    searched_bytes: u64,
 }
 
 impl QueueMonitor {
     pub(super) fn observe<'a>(
         &mut self,
         replicas: impl Iterator<Item = &'a Replica>,
+        engine: &dyn Engine,
         now: Time,
         wall: Timestamp,
     ) {
@@ -49,7 +56,7 @@ impl QueueMonitor {
         let before = std::mem::take(self);
         self.looked_at = Some(now);
         for replica in replicas.filter(|it| it.leads()) {
-            self.observe_shard(replica, &before, now, wall);
+            self.observe_shard(replica, engine, &before, now, wall);
         }
     }
 
@@ -72,10 +79,17 @@ impl QueueMonitor {
         self.looked_at.zip(since).map_or(Duration::ZERO, |(at, since)| at.since(since))
     }
 
-    fn observe_shard(&mut self, replica: &Replica, before: &Self, now: Time, wall: Timestamp) {
+    fn observe_shard(
+        &mut self,
+        replica: &Replica,
+        engine: &dyn Engine,
+        before: &Self,
+        now: Time,
+        wall: Timestamp,
+    ) {
         let Some(machine) = replica.state_machine() else { return };
         let shard = replica.shard();
-        let pending_max = self.pending.len() + CONSUMERS_MAX;
+        let pending_max = self.pending.len() + self.searches.len() + CONSUMERS_MAX;
         let problems_max = self.problems.len() + PROBLEMS_MAX;
         let is_recent = |at: Timestamp| wall.0.abs_diff(at.0) < RECENT_MS;
         for stream in machine.stream_names() {
@@ -91,8 +105,19 @@ impl QueueMonitor {
             {
                 self.problems.push(problem(QueueProblemKind::ScheduleSkips, name));
             }
-            if self.pending.len() < pending_max {
-                for work in machine.pending_work(stream, wall) {
+            if self.pending.len() + self.searches.len() < pending_max {
+                for mut work in machine.pending_work(stream, wall) {
+                    if let Some(first) = work.unopened_from.take() {
+                        let id = (shard, stream.clone(), work.consumer.clone());
+                        let from = before.searches.get(&id).map_or(first, |it| first.max(*it));
+                        let bytes_max = SEARCHED_BYTES_MAX.saturating_sub(self.searched_bytes) / 2;
+                        let search = machine.find_due(engine, stream, from, wall, bytes_max);
+                        self.searched_bytes += search.bytes;
+                        self.searches.insert(id, search.resume);
+                        if !search.is_found {
+                            continue;
+                        }
+                    }
                     self.observe_work(shard, stream, work, before, now);
                 }
             }
@@ -133,7 +158,8 @@ mod tests {
         {
             let now = Time(0).after(Duration::from_secs(60 * minute));
             let mut monitor = QueueMonitor { looked_at: Some(now), ..QueueMonitor::default() };
-            let work = PendingWork { consumer: "mailer".into(), birth: 1, finished };
+            let work =
+                PendingWork { consumer: "mailer".into(), birth: 1, finished, unopened_from: None };
             monitor.observe_work(ShardId(2), &stream, work, &before, now);
             assert_eq!(monitor.stalled_for(ShardId(2), &stream).as_secs(), 60 * stalled_minutes);
             assert_eq!(monitor.stalled_for(ShardId(1), &stream), Duration::ZERO);

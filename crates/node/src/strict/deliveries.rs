@@ -79,6 +79,7 @@ impl Deliveries {
             StreamQueryResponse::Deliveries(all) => all.is_empty(),
             StreamQueryResponse::Info(_)
             | StreamQueryResponse::Controls(_)
+            | StreamQueryResponse::Jobs(_)
             | StreamQueryResponse::Names(_)
             | StreamQueryResponse::Pull(_) => false,
         };
@@ -115,6 +116,7 @@ impl Deliveries {
             }
             StreamQuery::Info { .. }
             | StreamQuery::Controls { .. }
+            | StreamQuery::Jobs { .. }
             | StreamQuery::List
             | StreamQuery::Targets(_) => {}
         }
@@ -330,6 +332,9 @@ fn read(
             *visited += SCHEDULE_BYTES * controls.schedules.len() as u64;
             StreamQueryResponse::Controls(controls)
         }
+        StreamQuery::Jobs { stream, query } => StreamQueryResponse::Jobs(
+            state_machine.queued_jobs(engine, stream, query, now, visited)?,
+        ),
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }

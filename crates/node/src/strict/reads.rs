@@ -104,6 +104,7 @@ impl ReadOp {
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. })
                 | StreamQuery::Info { stream, .. }
+                | StreamQuery::Jobs { stream, .. }
                 | StreamQuery::Pull { stream, .. },
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
@@ -132,6 +133,7 @@ impl ReadOp {
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. })
                 | StreamQuery::Info { stream, .. }
+                | StreamQuery::Jobs { stream, .. }
                 | StreamQuery::Pull { stream, .. },
             ) => state_machine.is_stream_locked(stream),
             Self::Resolved(decided) => {

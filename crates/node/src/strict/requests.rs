@@ -532,7 +532,10 @@ impl Replica {
             StepTarget::Delete(delete) => self.check_range(&delete.key, &delete.end),
             StepTarget::Range(query) => self.check_range(&query.start, &query.end),
             StepTarget::Txn(inner) => self.check_txn(inner, depth + 1, turn),
-            StepTarget::Stream(StreamStep::Publish { stream, message }) => {
+            StepTarget::Stream(
+                StreamStep::Publish { stream, message }
+                | StreamStep::PublishAt { stream, message, .. },
+            ) => {
                 self.check_stream(stream)?;
                 message.check_key()
             }

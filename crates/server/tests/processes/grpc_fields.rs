@@ -20,7 +20,7 @@ const LONG: Duration = Duration::from_secs(60);
 const ALL: Option<pb::RangeEnd> =
     Some(pb::RangeEnd { end: Some(pb::range_end::End::Unbounded(true)) });
 
-fn channel(cluster: &Cluster) -> Channel {
+pub(crate) fn channel(cluster: &Cluster) -> Channel {
     let url = format!("http://{}", cluster.client_address(1));
     Endpoint::from_shared(url).expect("an address").connect_lazy()
 }
@@ -266,7 +266,7 @@ async fn confirmation_tells_whether_an_ack_was_applied() {
     jobs.publish(NewMessage::default()).await.unwrap();
     let token = next().await.deliveries[0].token;
     let delivery = Some(pb::StreamAck { offset: 3, token, ..ack(0) });
-    let nak = Step::Nak(pb::StreamNak { delivery, pause_ms: Some(1) });
+    let nak = Step::Nak(pb::StreamNak { delivery, pause_ms: Some(1), reason: String::new() });
     KvClient::new(channel(&cluster)).txn(txn([nak])).await.unwrap();
     assert_eq!(next().await.deliveries[0].failures, 1, "a nak in a transaction brings it back");
 }

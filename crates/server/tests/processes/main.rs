@@ -72,6 +72,7 @@ mod past;
 mod placement;
 mod primary_backup;
 mod pull_consumers;
+mod queued_jobs;
 mod quiet;
 mod quotas;
 mod readiness;

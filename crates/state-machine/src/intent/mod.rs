@@ -388,6 +388,9 @@ impl ApplyBatch<'_> {
     ) -> Result<IntentReply, MachineError> {
         let intent = self.intents.resolve(txn, &self.kv.scope, &mut self.kv.overlay);
         let had_intent = intent.is_some();
+        if let Some(aborted) = intent.as_ref().filter(|_| !matches!(decision, Decision::Commit)) {
+            self.deliver_after_cancels(aborted.part.then.iter().filter_map(TxnStep::on_stream))?;
+        }
         if let (Some(Intent { part, guards, time: prepared, owner, .. }), Decision::Commit) =
             (intent, decision)
         {

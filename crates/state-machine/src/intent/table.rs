@@ -126,6 +126,10 @@ impl IntentTable {
         found.map(|(key, _)| key)
     }
 
+    pub(crate) fn resources(&self) -> &BTreeMap<Resource, u32> {
+        &self.resources
+    }
+
     /// The first of these resources that an intent holds.
     pub(crate) fn find_held(
         &self,

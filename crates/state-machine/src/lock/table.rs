@@ -7,6 +7,7 @@ mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use atoll_api::resource::Resource;
 use atoll_api::{
     AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
     Token, Wait,
@@ -33,6 +34,8 @@ pub(crate) struct Step<'s, 'e> {
     pub(crate) scope: &'s Scope,
     pub(crate) limits: &'s MachineLimits,
     pub(crate) leases: &'s LeaseTable,
+    /// What prepared transactions hold.
+    pub(crate) locked: &'s BTreeMap<Resource, u32>,
     pub(crate) counters: &'s mut Counters,
     pub(crate) overlay: &'s mut Overlay<'e>,
     pub(crate) effects: &'s mut Vec<Effect>,
@@ -55,6 +58,11 @@ impl Step<'_, '_> {
 
     fn put_lock(&mut self, name: &Bytes, lock: &Lock) {
         self.overlay.set(Tree::Meta, self.scope.lock_key(name), lock.encode());
+    }
+
+    /// Whether a prepared transaction cancels this message, which must then stay where it is.
+    pub(crate) fn is_being_cancelled(&self, stream: &Bytes, offset: u64) -> bool {
+        !self.locked.is_empty() && self.locked.contains_key(&Resource::Job(stream.clone(), offset))
     }
 
     /// Counts work against the budget of the entry (BUDGET-2). Every replica must do that work.

@@ -1,13 +1,19 @@
-//! What metrics and health checks read of a queue. Nothing here reads the engine.
+//! What metrics and health checks read of a queue.
 
 use atoll_api::consumer_control::WaitReason;
 use atoll_api::{Retention, dead_letters_of, is_dead_letters};
 use atoll_base::Timestamp;
+use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
+use super::consumers::delay::Now;
+use super::jobs::read::delays_from;
+use super::records::lookup::Lookup;
 use super::skips::Skips;
 use super::state::StreamState;
+use crate::metered::Meter;
+use crate::overlay::HeadReads;
 use crate::state_machine::StateMachine;
 
 /// A consumer that has messages to work on now.
@@ -19,6 +25,19 @@ pub struct PendingWork {
     pub birth: u64,
     /// A number that changes when a message is acknowledged or becomes a dead letter.
     pub finished: u64,
+    /// Set if it has work only if [`StateMachine::find_due`] finds some from this offset on.
+    pub unopened_from: Option<u64>,
+}
+
+/// The result of a search for a message that is due.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct DueSearch {
+    /// Whether it has found one.
+    pub is_found: bool,
+    /// Where the next search begins; 0 after the end of the stream.
+    pub resume: u64,
+    /// The bytes that it has visited.
+    pub bytes: u64,
 }
 
 impl StateMachine {
@@ -27,17 +46,46 @@ impl StateMachine {
     pub fn pending_work(&self, name: &[u8], now: Timestamp) -> Vec<PendingWork> {
         let Ok(stream) = self.streams.live(name) else { return Vec::new() };
         let birth = stream.birth;
+        let is_uncertain = |from: &u64| stream.delayed_until > now || *from < stream.added.gaps_end;
         let is_queue = stream.options.retention == Retention::Work && !is_dead_letters(name);
         if is_queue && stream.consumers.is_empty() && stream.count() > 0 {
-            return vec![PendingWork { consumer: Bytes::new(), birth, finished: 0 }];
+            let unopened_from = Some(stream.first).filter(is_uncertain);
+            return vec![PendingWork { consumer: Bytes::new(), birth, finished: 0, unopened_from }];
         }
         let pending = stream.consumers.iter().filter(|(name, it)| has_work(stream, name, it, now));
         let describe = |(name, it): (&Bytes, &Consumer)| {
             let unfinished = it.open().len() as u64 + it.backlog.count();
             let finished = it.cursor.wrapping_sub(unfinished).wrapping_sub(it.lost);
-            PendingWork { consumer: name.clone(), birth, finished }
+            let unopened_from = (!has_open_work(it)).then_some(it.cursor).filter(is_uncertain);
+            PendingWork { consumer: name.clone(), birth, finished, unopened_from }
         };
         pending.map(describe).collect()
+    }
+
+    /// Looks for a due message from an offset on, in about `bytes_max` bytes and at least one message.
+    /// One that can't be read counts as due.
+    #[must_use]
+    pub fn find_due(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        from: u64,
+        now: Timestamp,
+        bytes_max: u64,
+    ) -> DueSearch {
+        let view = engine.view();
+        let heads = HeadReads(&*view);
+        let meter = Meter::new(bytes_max);
+        let reads = meter.on(&heads);
+        for item in delays_from(Lookup { scope: &self.scope, reads: &reads, name }, from) {
+            let (offset, delay) = item.unwrap_or_default();
+            let is_found = delay.wait(Now { earliest: now, latest: now }).is_none();
+            if is_found || meter.bytes() >= bytes_max {
+                let resume = if is_found { offset } else { offset + 1 };
+                return DueSearch { is_found, resume, bytes: meter.bytes() };
+            }
+        }
+        DueSearch { bytes: meter.bytes(), ..DueSearch::default() }
     }
 
     /// Returns the number of a stream's dead letters, and the time of the last one if there are any.
@@ -65,11 +113,10 @@ fn has_work(stream: &StreamState, name: &[u8], consumer: &Consumer, now: Timesta
     match reason {
         Some(WaitReason::Paused) => false,
         Some(WaitReason::RateLimit) => held > 0,
-        _ => {
-            held > 0
-                || consumer.cursor < stream.next
-                || consumer.backlog.first_ready().is_some()
-                || consumer.has_deliverable_or_spent()
-        }
+        _ => consumer.cursor < stream.next || has_open_work(consumer),
     }
+}
+
+fn has_open_work(consumer: &Consumer) -> bool {
+    consumer.held_count() > 0 || consumer.backlog.has_ready() || consumer.has_deliverable_or_spent()
 }

@@ -70,12 +70,15 @@
 //!   or has asked for it as a suspect (see `consumers/progress.rs`).
 //! - **STREAM-14** An open message is either in memory or deferred. The indexes of a backlog list
 //!   exactly its messages.
+//! - **STREAM-18** A job whose cancel has succeeded is never delivered afterwards. A cancel removes
+//!   no other job, and none that a worker has.
 
 mod backup;
 mod consumers;
 mod controls;
 mod health;
 mod jetstream;
+mod jobs;
 mod messages;
 mod records;
 mod skips;
@@ -92,7 +95,7 @@ pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
 pub use consumers::delay::Now;
 pub use controls::schedule::ScheduleState;
-pub use health::PendingWork;
+pub use health::{DueSearch, PendingWork};
 pub use jetstream::pull_read::NewSubjects;
 pub(crate) use messages::stored_ids::is_id_key;
 pub use skips::Skips;
@@ -123,6 +126,8 @@ pub const DELAYED_MAX: usize = 50_000;
 /// don't count against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one
 /// is settled.
 pub const BLOCKED_MAX: usize = 100_000;
+/// The open messages that one read of jobs looks at.
+const LOOKED_AT_MAX: usize = 1000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;
 pub(crate) use records::record::parse_message_key;

@@ -40,6 +40,8 @@ pub(crate) struct StreamState {
     pub(super) controls: Controls,
     /// Whether deleted consumers have left deferred messages in the engine.
     pub(super) has_dropped_backlogs: bool,
+    /// How often a stored message has lost its delay, which outdates copies. Since format 6.
+    pub(super) rewrites: u64,
     pub(super) ids: MessageIds,
     pub(super) added: Format3Fields,
     pub(super) extended: Option<Box<Extended>>,

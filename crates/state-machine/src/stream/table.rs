@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::control_op::ControlId;
+use atoll_api::pull_op::PullOp;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
@@ -23,6 +24,9 @@ use crate::keys::Scope;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::shares::{Share, User};
+
+/// The last error of a job whose hold has ended.
+const TIMED_OUT: &str = "the worker did not acknowledge the job in time";
 
 /// Stream, consumer and worker.
 type Membership = (Bytes, Bytes, Worker);
@@ -166,7 +170,13 @@ impl StreamTable {
                 return self.redrive(&stream, (before, limit), step).map(published);
             }
             StreamOp::Join(join) => return self.join(join, step).map(Reply::Stream),
-            StreamOp::Pull { stream, op } => return self.pull(&stream, op, step).map(Reply::Pull),
+            StreamOp::Pull { stream, op } => {
+                if matches!(op, PullOp::PutConsumer { .. }) {
+                    Self::check_no_prepared_cancel(&stream, step)?;
+                }
+                return self.pull(&stream, op, step).map(Reply::Pull);
+            }
+            StreamOp::Queue { stream, op } => return self.change_jobs(&stream, op, step),
             StreamOp::Control { stream, name, op } => self.control((&stream, &name), op, step)?,
             StreamOp::Leave { stream, consumer, worker } => {
                 self.leave((&stream, &consumer), worker, step)?;
@@ -174,12 +184,16 @@ impl StreamTable {
             StreamOp::Report(report) => self.report(&report, step)?,
             StreamOp::Ack(delivery) => self.ack(&delivery, step)?,
             StreamOp::Nak { delivery: id, pause_ms } => {
-                self.fail(&id, step, |found| found.fail(id.offset, id.token, pause_ms))?;
+                self.fail(&id, "", step, |found| found.fail(id.offset, id.token, pause_ms))?;
+            }
+            StreamOp::Fail { delivery: id, pause_ms, reason } => {
+                self.fail(&id, &reason, step, |found| found.fail(id.offset, id.token, pause_ms))?;
             }
             StreamOp::EndHold { delivery: id, term } => {
                 step.check_term(term)?;
                 atoll_base::cov_mark!("a worker had a message for too long");
-                self.fail(&id, step, |found| found.time_out(id.offset, id.token, rules))?;
+                let reason = if rules.has(Feature::JobErrors) { TIMED_OUT } else { "" };
+                self.fail(&id, reason, step, |found| found.time_out(id.offset, id.token, rules))?;
             }
             StreamOp::EndBackoff { delivery, term } => {
                 step.check_term(term)?;

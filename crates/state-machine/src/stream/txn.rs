@@ -1,10 +1,14 @@
-//! Publish, ack and nak as steps of a transaction.
+//! Publish, ack, nak and cancel as steps of a transaction.
 //!
 //! All steps are checked before any runs, so that a refusal has no effect. Keys are written first;
 //! the stream steps that follow can't be refused.
+//!
+//! Cancels run before the other steps, which could give their jobs to workers. For the same reason no
+//! worker gets a job while its cancel is prepared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::stream_op::stream_of_job;
 use atoll_api::{
     Appended, DeliveryId, NewMessage, Reply, StreamOp, StreamReply, StreamStep, TxnOp, TxnResult,
     TxnStep, stream_home,
@@ -12,7 +16,7 @@ use atoll_api::{
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
-use super::consumers::consumer::State;
+use super::jobs::commands::due_at;
 use super::messages::publish::{Encoded, check_messages};
 use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;
@@ -32,11 +36,17 @@ impl ApplyBatch<'_> {
         self.check_stream_steps(&txn, &steps)?;
         let steps = Vec::from_iter(steps.into_iter().cloned());
         let mut reply = self.kv.txn(txn)?;
+        let cancels = cancels_among(&steps);
+        let mut outcomes = self.do_cancels(&cancels)?.into_iter();
         let (_, streams, mut step) = self.tables();
         let mut done = Vec::with_capacity(steps.len());
         for one in steps {
-            done.push(streams.do_step(one, &mut step)?);
+            match one {
+                StreamStep::Cancel { .. } => done.extend(outcomes.next()),
+                one => done.push(TxnResult::Stream(streams.do_step(one, &mut step)?)),
+            }
         }
+        self.deliver_after_cancels(cancels.iter())?;
         if let Reply::Txn { results, .. } = &mut reply {
             fill(results, &mut done.into_iter());
         }
@@ -44,8 +54,8 @@ impl ApplyBatch<'_> {
     }
 
     /// Checks the stream steps of a part and fills in their results. Removes duplicates from the
-    /// part, since their ids may expire before it is resolved. Returns the leases of the workers
-    /// whose deliveries it ends.
+    /// part, since their ids may expire before it is resolved, and cancels that come too late.
+    /// Returns the leases of the workers whose deliveries it ends.
     pub(crate) fn prepare_stream_steps(
         &mut self,
         part: &mut TxnOp,
@@ -53,15 +63,35 @@ impl ApplyBatch<'_> {
     ) -> Result<BTreeSet<LeaseId>, Stop> {
         let steps = Vec::from_iter(part.then.iter().filter_map(TxnStep::on_stream));
         let mut offsets = self.check_stream_steps(part, &steps)?;
+        let (_, streams, step) = self.tables();
+        let mut in_time = BTreeSet::new();
+        for one in steps {
+            if let StreamStep::Cancel { stream, job } = one
+                && streams.idle_job(stream, *job, &step)?.is_ok()
+            {
+                in_time.insert((stream.clone(), *job));
+            }
+        }
         let (mut replies, mut workers) = (Vec::new(), BTreeSet::new());
         part.then.retain(|step| match step.on_stream() {
-            Some(StreamStep::Publish { stream, .. }) => {
+            Some(StreamStep::Cancel { stream, job }) => {
+                let is_in_time = in_time.contains(&(stream.clone(), *job));
+                replies.push(cancelled(is_in_time.into()));
+                is_in_time
+            }
+            Some(StreamStep::Publish { stream, .. } | StreamStep::PublishAt { stream, .. }) => {
                 let appended = offsets.get_mut(stream).and_then(Iterator::next);
-                replies.push(StreamReply::Published(appended.into_iter().collect()));
+                replies.push(TxnResult::Stream(StreamReply::Published(
+                    appended.into_iter().collect(),
+                )));
                 appended.is_some_and(|appended| !appended.duplicate)
             }
-            Some(StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. }) => {
-                replies.push(StreamReply::Done);
+            Some(
+                StreamStep::Ack(delivery)
+                | StreamStep::Nak { delivery, .. }
+                | StreamStep::Fail { delivery, .. },
+            ) => {
+                replies.push(TxnResult::Stream(StreamReply::Done));
                 workers.extend(self.streams.lease_of(delivery));
                 true
             }
@@ -82,9 +112,14 @@ impl ApplyBatch<'_> {
 
     /// Applies the stream steps of a committed part. No limit is checked again.
     pub(crate) fn resolve_stream_steps(&mut self, part: TxnOp) -> Result<(), MachineError> {
+        let steps = Vec::from_iter(part.then.iter().filter_map(TxnStep::on_stream).cloned());
+        let cancels = cancels_among(&steps);
+        self.do_cancels(&cancels)?;
         let (_, streams, mut step) = self.tables();
-        for one in part.then {
-            let TxnStep::Stream(one) = one else { continue };
+        for mut one in steps {
+            if let StreamStep::PublishAt { stream, message, due } = one {
+                one = StreamStep::Publish { stream, message: due_at(message, due, &step) };
+            }
             if let StreamStep::Publish { stream, message } = one {
                 let state = streams.live(&stream).map_err(|e| late(step.scope, e.into()))?;
                 let stored = Encoded::published(&message, state, &step);
@@ -94,15 +129,55 @@ impl ApplyBatch<'_> {
                 streams.do_step(one, &mut step)?;
             }
         }
+        self.deliver_after_cancels(cancels.iter())
+    }
+
+    /// Applies the cancels among checked steps, and returns their results. The caller delivers after
+    /// the other steps, since that can take a message that they acknowledge from its worker.
+    fn do_cancels(&mut self, steps: &[StreamStep]) -> Result<Vec<TxnResult>, MachineError> {
+        let (_, streams, mut step) = self.tables();
+        let mut results = Vec::new();
+        for one in steps {
+            let StreamStep::Cancel { stream, job } = one else { continue };
+            let outcome =
+                streams.cancel(stream, *job, &mut step).map_err(|e| late(step.scope, e))?;
+            results.push(cancelled(outcome.is_done().into()));
+        }
+        Ok(results)
+    }
+
+    /// Lets the jobs go on that have waited for the cancels among these steps.
+    pub(crate) fn deliver_after_cancels<'s>(
+        &mut self,
+        steps: impl Iterator<Item = &'s StreamStep>,
+    ) -> Result<(), MachineError> {
+        let (_, streams, mut step) = self.tables();
+        for one in steps {
+            let StreamStep::Cancel { stream, job } = one else { continue };
+            let name = stream_of_job(stream, *job);
+            streams.deliver_all(&name, &mut step)?;
+            streams.with_spent.insert(name);
+        }
         Ok(())
     }
 }
 
+fn cancels_among(steps: &[StreamStep]) -> Vec<StreamStep> {
+    steps.iter().filter(|it| matches!(it, StreamStep::Cancel { .. })).cloned().collect()
+}
+
+/// The result of a cancel that removes so many jobs.
+fn cancelled(count: u64) -> TxnResult {
+    TxnResult::Delete { deleted: count, previous: Vec::new() }
+}
+
 /// Replaces the placeholder results of stream steps.
-fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>) {
+fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = TxnResult>) {
     for result in results {
         match result {
-            TxnResult::Stream(reply) => *reply = done.next().unwrap_or(StreamReply::Done),
+            TxnResult::Stream(_) => {
+                *result = done.next().unwrap_or(TxnResult::Stream(StreamReply::Done))
+            }
             TxnResult::Txn { results, .. } => fill(results, done),
             TxnResult::Put { .. } | TxnResult::Delete { .. } | TxnResult::Range(_) => {}
         }
@@ -131,6 +206,7 @@ impl StreamTable {
     ) -> Result<Offsets, Stop> {
         let mut published: BTreeMap<&Bytes, (Vec<usize>, Vec<NewMessage>)> = BTreeMap::new();
         let mut acknowledged = BTreeSet::new();
+        let mut jobs = BTreeSet::new();
         for (number, one) in steps.iter().enumerate() {
             *at = Some(number);
             check_length("stream name", one.stream())?;
@@ -139,7 +215,20 @@ impl StreamTable {
                 StreamStep::Publish { stream, message } => {
                     published.entry(stream).or_default().extend([(number, message.clone())]);
                 }
-                StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
+                StreamStep::PublishAt { stream, message, due } => {
+                    let message = due_at(message.clone(), *due, step);
+                    published.entry(stream).or_default().extend([(number, message)]);
+                }
+                StreamStep::Cancel { stream, job } => {
+                    self.check_cancel(stream, *job, step)?;
+                    if !jobs.insert((stream_of_job(stream, *job), job.offset)) {
+                        let text = format!("the transaction cancels job {job} twice");
+                        return refuse(Code::InvalidArgument, text);
+                    }
+                }
+                StreamStep::Ack(delivery)
+                | StreamStep::Nak { delivery, .. }
+                | StreamStep::Fail { delivery, .. } => {
                     self.check_held(delivery)?;
                     if !acknowledged.insert(delivery) {
                         let text = "the transaction acknowledges a message twice";
@@ -161,10 +250,7 @@ impl StreamTable {
     /// The lease of the worker that has a delivery.
     fn lease_of(&self, delivery: &DeliveryId) -> Option<LeaseId> {
         let consumer = self.streams.get(&delivery.stream)?.consumers.get(&delivery.consumer)?;
-        let State::Held { place, .. } = consumer.open().get(&delivery.offset)?.state else {
-            return None;
-        };
-        Some(consumer.members().get(&place)?.worker.lease)
+        Some(consumer.holder(delivery.offset)?.lease)
     }
 
     fn do_step(
@@ -179,6 +265,14 @@ impl StreamTable {
         let op = match one {
             StreamStep::Publish { stream, message } => {
                 StreamOp::Publish { stream, messages: vec![message] }
+            }
+            StreamStep::PublishAt { stream, message, due } => {
+                StreamOp::Publish { stream, messages: vec![due_at(message, due, step)] }
+            }
+            // It has run before the other steps.
+            StreamStep::Cancel { .. } => return Ok(StreamReply::Done),
+            StreamStep::Fail { delivery, pause_ms, reason } => {
+                StreamOp::Fail { delivery, pause_ms, reason }
             }
             StreamStep::Ack(delivery) => StreamOp::Ack(delivery),
             StreamStep::Nak { delivery, pause_ms } => StreamOp::Nak { delivery, pause_ms },

@@ -3,6 +3,7 @@
 
 mod controls;
 mod deferred;
+mod jobs;
 
 use crate::support::Replica;
 use atoll_api::{

@@ -24,6 +24,7 @@ mod request;
 mod scrub;
 mod snapshot;
 mod stream;
+mod stream_step;
 mod watch;
 
 pub use answer::{decode_answer, encode_answer, encode_status};

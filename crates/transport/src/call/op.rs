@@ -22,7 +22,7 @@ use super::read::{
     decode_key_value, decode_page, decode_range, encode_end, encode_page, encode_range, key_value,
     lease, range_end,
 };
-use super::{malformed, stream};
+use super::{malformed, stream, stream_step};
 
 /// Maximum nesting depth of transactions; bounds the decoder's recursion.
 const TXN_DEPTH_MAX: usize = atoll_api::command_codec::DEPTH_MAX as usize;
@@ -99,7 +99,7 @@ pub fn check_steps(txn: &pb::TxnRequest, keyspace: &str) -> Result<(), Failure> 
                 check_steps(inner, keyspace)?;
                 (&inner.keyspace, inner.id)
             }
-            Step::Ack(_) | Step::Nak(_) => continue,
+            Step::Ack(_) | Step::Nak(_) | Step::Cancel(_) | Step::PublishAt(_) => continue,
         };
         if !named.is_empty() && named != keyspace {
             return Err(malformed(format!(
@@ -136,7 +136,9 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         Some(Step::Increment(increment)) => &increment.guards,
         Some(Step::Delete(delete)) => &delete.guards,
         Some(Step::Txn(txn)) => &txn.guards,
-        Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_) | Step::Nak(_)) | None => &[],
+        Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_) | Step::Nak(_))
+        | Some(Step::Cancel(_) | Step::PublishAt(_))
+        | None => &[],
     };
     // Ignoring the guard would allow the write that it must prevent.
     if !guards.is_empty() {
@@ -154,13 +156,19 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         }
         Some(Step::Range(range)) => Ok(TxnStep::Range(decode_range(range)?.0)),
         Some(Step::Txn(txn)) => Ok(TxnStep::Txn(decode_nested(txn, depth + 1)?)),
-        Some(Step::Publish(publish)) => stream::decode_publish_step(publish).map(TxnStep::Stream),
+        Some(Step::Publish(publish)) => {
+            stream_step::decode_publish_step(publish).map(TxnStep::Stream)
+        }
         Some(Step::Ack(ack)) => {
             Ok(TxnStep::Stream(StreamStep::Ack(stream::decode_delivery_id(ack))))
         }
-        Some(Step::Nak(pb::StreamNak { delivery, pause_ms })) => {
+        Some(Step::PublishAt(it)) => stream_step::decode_publish_at(it).map(TxnStep::Stream),
+        Some(Step::Cancel(it)) => {
+            Ok(TxnStep::Stream(StreamStep::Cancel { stream: it.stream, job: it.job.parse()? }))
+        }
+        Some(Step::Nak(pb::StreamNak { delivery, pause_ms, reason })) => {
             let delivery = stream::decode_delivery_id(delivery.unwrap_or_default());
-            Ok(TxnStep::Stream(StreamStep::Nak { delivery, pause_ms }))
+            Ok(TxnStep::Stream(StreamStep::nak_with_reason(delivery, pause_ms, &reason)))
         }
         None => Err(malformed("transaction refused: a step is empty or unknown")),
     }
@@ -239,7 +247,7 @@ fn encode_step(step: TxnStep) -> pb::TxnStep {
         TxnStep::Delete(delete) => Step::Delete(encode_delete(delete)),
         TxnStep::Range(query) => Step::Range(encode_range(query, Consistency::Linearizable)),
         TxnStep::Txn(txn) => Step::Txn(encode_txn(txn)),
-        TxnStep::Stream(step) => stream::encode_step(step),
+        TxnStep::Stream(step) => stream_step::encode_step(step),
     };
     pb::TxnStep { step: Some(step) }
 }

@@ -1,10 +1,11 @@
 //! Encoding and decoding of stream commands, queries and responses.
 
 use atoll_api::control_op::StreamControls;
+use atoll_api::queue_op::{FoundJobs, JobsQuery};
 use atoll_api::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
-    Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamStep,
-    StreamUpdate, Token, Worker,
+    Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamUpdate,
+    Token, Worker,
 };
 use atoll_base::{Code, Failure, LeaseId, Timestamp};
 use atoll_cluster::{
@@ -130,7 +131,7 @@ fn decode_worker(wire: Option<pb::StreamWorker>) -> Result<Worker, Failure> {
     }
 }
 
-fn encode_delivery_id(delivery: DeliveryId) -> pb::StreamAck {
+pub(super) fn encode_delivery_id(delivery: DeliveryId) -> pb::StreamAck {
     let DeliveryId { stream, consumer, offset, token } = delivery;
     pb::StreamAck { offset, token: token.0, stream, consumer }
 }
@@ -184,6 +185,9 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
             worker: decode_worker(leave.worker)?,
         },
         Command::Ack(ack) => StreamOp::Ack(decode_delivery_id(ack)),
+        Command::Nak(nak) if !nak.reason.is_empty() => {
+            return Err(malformed("a nak with a reason is sent as an encoded command"));
+        }
         Command::Nak(nak) => {
             let delivery = decode_delivery_id(nak.delivery.unwrap_or_default());
             StreamOp::Nak { delivery, pause_ms: nak.pause_ms }
@@ -244,9 +248,11 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             Command::Leave(pb::StreamLeave { stream, consumer, worker: encode_worker(worker) })
         }
         StreamOp::Ack(delivery) => Command::Ack(encode_delivery_id(delivery)),
-        StreamOp::Nak { delivery, pause_ms } => {
-            Command::Nak(pb::StreamNak { delivery: Some(encode_delivery_id(delivery)), pause_ms })
-        }
+        StreamOp::Nak { delivery, pause_ms } => Command::Nak(pb::StreamNak {
+            delivery: Some(encode_delivery_id(delivery)),
+            pause_ms,
+            reason: String::new(),
+        }),
         StreamOp::DeleteConsumer { stream, consumer } => {
             Command::DeleteConsumer(pb::StreamDeleteConsumerRequest { keyspace, stream, consumer })
         }
@@ -275,32 +281,6 @@ pub(super) fn encode_reply(reply: StreamReply) -> pb::StreamReply {
         StreamReply::Joined { cursor } => Reply::Joined(pb::StreamJoined { cursor }),
     };
     pb::StreamReply { reply: Some(reply) }
-}
-
-pub(super) fn decode_publish_step(wire: pb::StreamPublishRequest) -> Result<StreamStep, Failure> {
-    let stream = wire.stream;
-    match <[NewMessage; 1]>::try_from(decode_new_messages(wire.messages)) {
-        Ok([message]) => Ok(StreamStep::Publish { stream, message }),
-        Err(all) => {
-            let count = all.len();
-            let text = format!("transaction refused: a step publishes one message, not {count}");
-            Err(malformed(text))
-        }
-    }
-}
-
-pub(super) fn encode_step(step: StreamStep) -> pb::txn_step::Step {
-    use pb::txn_step::Step;
-    match step {
-        StreamStep::Publish { stream, message } => {
-            let (keyspace, messages) = (String::new(), vec![encode_new_message(message)]);
-            Step::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
-        }
-        StreamStep::Ack(delivery) => Step::Ack(encode_delivery_id(delivery)),
-        StreamStep::Nak { delivery, pause_ms } => {
-            Step::Nak(pb::StreamNak { delivery: Some(encode_delivery_id(delivery)), pause_ms })
-        }
-    }
 }
 
 pub(super) fn encode_step_result(reply: StreamReply) -> pb::txn_step_result::Result {
@@ -385,6 +365,10 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
         Query::Controls(pb::StreamControlsQuery { stream, only }) => {
             StreamQuery::Controls { stream, only }
         }
+        Query::Jobs(pb::StreamPull { stream, encoded }) => {
+            let query = decode("query of jobs", encoded, JobsQuery::decode, Code::InvalidArgument)?;
+            StreamQuery::Jobs { stream, query }
+        }
         Query::List(_) => StreamQuery::List,
         Query::Pull(wire) => pull::decode_query(wire)?,
         Query::Targets(wire) => StreamQuery::Targets(wire.subjects),
@@ -406,6 +390,9 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
         }
         StreamQuery::Controls { stream, only } => {
             Query::Controls(pb::StreamControlsQuery { stream, only })
+        }
+        StreamQuery::Jobs { stream, query } => {
+            Query::Jobs(pb::StreamPull { stream, encoded: encode(|w| query.encode(w)) })
         }
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
         StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
@@ -557,6 +544,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),
         StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
         StreamQueryResponse::Controls(it) => WireResponse::Controls(encode(|w| it.encode(w))),
+        StreamQueryResponse::Jobs(it) => WireResponse::Jobs(encode(|w| it.encode(w))),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
@@ -586,6 +574,9 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
             StreamControls::decode,
             Code::Internal,
         )?),
+        WireResponse::Jobs(encoded) => {
+            StreamQueryResponse::Jobs(decode("jobs", encoded, FoundJobs::decode, Code::Internal)?)
+        }
         WireResponse::List(wire) => StreamQueryResponse::Names(wire.streams),
     }))
 }

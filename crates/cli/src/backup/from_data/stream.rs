@@ -76,6 +76,10 @@ impl<'a> StreamWriter<'a> {
         }
         let mut saved = SavedStream::new(info, described, pull);
         saved.controls = state.saved_controls(self.name);
+        match state.saved_errors(&*engine.rescue_view(&gaps), self.name) {
+            Ok(errors) => saved.errors = errors,
+            Err(failure) => self.note(&format!("the last errors of jobs are lost: {failure}")),
+        }
         Ok(saved)
     }
 

@@ -57,7 +57,8 @@ impl Lane {
                 let mut usage = self.usage();
                 usage.traffic = (request == ScrubRequest::UsageAndTraffic).then(Vec::new);
                 let queues = &mut self.reporting.queues;
-                queues.observe(self.replicas.values(), self.turn.now, self.turn.wall);
+                let engine = self.turn.engine.as_ref();
+                queues.observe(self.replicas.values(), engine, self.turn.now, self.turn.wall);
                 usage.queue_problems = match request {
                     ScrubRequest::UsageAndQueueNames => queues.problems().to_vec(),
                     _ => queues.problems_without_names(),

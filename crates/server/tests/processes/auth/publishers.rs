@@ -1,7 +1,7 @@
 //! A user who may only publish to a stream.
 
 use atoll_api::{Command, Op, StreamOp, StreamStep, TxnOp, TxnStep};
-use atoll_client::{Bytes, NewMessage};
+use atoll_client::{Bytes, NewMessage, QueuedJobState};
 use serde_json::json;
 
 use super::grpc::Caller;
@@ -59,6 +59,18 @@ async fn publisher_cannot_settle_the_job_of_a_worker() {
         ] {
             assert_denied(home.carry_out(&Bytes::new(), Command::anonymous(op)).await);
         }
+        let fail = StreamOp::Fail { delivery: id.clone(), pause_ms: None, reason: "no".into() };
+        assert_denied(home.carry_out(&Bytes::new(), Command::anonymous(Op::Stream(fail))).await);
+        let keyspace = guest.keyspace("default");
+        let queue = keyspace.stream(stream);
+        assert_denied(queue.list_jobs("c", QueuedJobState::InProgress, None, 1).await);
+        assert_denied(queue.count_jobs("c").await);
+        assert_denied(queue.cancel_job(job.job_id()).await);
+        assert_denied(queue.run_job_now(job.job_id()).await);
+        assert_denied(queue.purge_jobs().await);
+        assert_denied(queue.purge_dead_jobs().await);
+        assert_denied(keyspace.txn().cancel_job(stream, job.job_id()).commit().await);
+        queue.publish_job_at(NewMessage::default(), std::time::UNIX_EPOCH).await.unwrap();
         job.ack().await.unwrap();
     }
 }

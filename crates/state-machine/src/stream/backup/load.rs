@@ -2,7 +2,7 @@
 //! ignores data that is already loaded.
 
 use atoll_api::load_op::NUMBER_MAX;
-use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
+use atoll_api::pull_load::{ERRORS_MAX, OFFSETS_MAX, PullLoad};
 use atoll_api::pull_op::Keep;
 use atoll_api::pull_query::PullInfo;
 use atoll_api::{
@@ -106,7 +106,9 @@ impl StreamTable {
         if let PullLoad::Control(control) = load {
             return self.load_control(name, control, step);
         }
-        if is_dead_letters(name) && !matches!(load, PullLoad::Unacknowledged { .. }) {
+        if is_dead_letters(name)
+            && !matches!(load, PullLoad::Unacknowledged { .. } | PullLoad::Errors(..))
+        {
             return invalid(name, "it holds dead letters");
         }
         let stream = self.live_mut(name)?;
@@ -130,6 +132,19 @@ impl StreamTable {
             }
             PullLoad::Unacknowledged { consumer, offsets, cursor } => {
                 stream.load_unacknowledged((name, &consumer), (&offsets, cursor), step)?;
+                stream.restore()
+            }
+            PullLoad::Errors(consumer, errors) => {
+                check_count("errors", errors.len(), ERRORS_MAX)?;
+                let takes_workers = stream.keep() == Keep::Limits;
+                let found = stream.consumer_mut((name, &consumer))?;
+                if !takes_workers || found.pull.is_some() || !found.members().is_empty() {
+                    return invalid(
+                        name,
+                        &format!("errors do not fit consumer {}", text(&consumer)),
+                    );
+                }
+                errors.into_iter().try_for_each(|error| found.load_error(name, error, step))?;
                 stream.restore()
             }
             PullLoad::Extras(_) | PullLoad::End | PullLoad::Control(_) => return Ok(()),

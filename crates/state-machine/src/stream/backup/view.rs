@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use atoll_api::control_op::{ControlKind, SavedControl};
 use atoll_api::pull_query::{Described, PullInfo};
+use atoll_api::queue_op::SavedError;
 use atoll_api::stream_view::{OFFSET_COST, ViewQuery, ViewResponse, consumer_cost, stream_cost};
 use atoll_api::{ConsumerInfo, KeyRange, Message, stream_home};
 use atoll_base::{Code, Failure, LogIndex};
@@ -16,7 +17,6 @@ use crate::error::{MachineError, damaged};
 use crate::keys::{self, Scope, Span};
 use crate::kv::{Stop, refuse};
 use crate::state_machine::StateMachine;
-use crate::stream::UNACKNOWLEDGED_MAX;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::delay::Now;
 use crate::stream::controls::for_backup;
@@ -25,6 +25,7 @@ use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
 use crate::stream::records::stored::decode_intact;
 use crate::stream::table::{StreamTable, text};
+use crate::stream::{LOOKED_AT_MAX, UNACKNOWLEDGED_MAX};
 
 /// A page has about this many bytes, but at least one item.
 const PAGE_BYTES_MAX: u64 = 512 << 10;
@@ -49,6 +50,28 @@ impl StateMachine {
         Some(StreamView { scope, view, clock: self.streams.clock() })
     }
 
+    /// Returns the last errors of a stream's jobs, by consumer, for a backup from a data folder.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist; `Damaged` when the engine fails.
+    pub fn saved_errors(
+        &self,
+        view: &dyn ReadView,
+        name: &Bytes,
+    ) -> Result<Vec<(Bytes, Vec<SavedError>)>, Failure> {
+        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        let mut all = Vec::new();
+        for (consumer, found) in &self.streams.live(name)?.consumers {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                let (errors, rest) = found.saved_errors(lookup, from).map_err(|e| damaged(&e))?;
+                all.push((consumer.clone(), errors));
+                next = rest;
+            }
+        }
+        Ok(all)
+    }
+
     /// No command after this entry has changed a stream. The cleanup does not count.
     #[must_use]
     pub fn streams_changed_at(&self) -> LogIndex {
@@ -69,6 +92,7 @@ impl StreamView {
             | ViewQuery::ConsumersWithoutDeferred { stream, .. }
             | ViewQuery::Deferred { stream, .. }
             | ViewQuery::Controls { stream }
+            | ViewQuery::Errors { stream, .. }
             | ViewQuery::Messages { stream, .. }
                 if !self.holds(stream) =>
             {
@@ -86,6 +110,7 @@ impl StreamView {
             ViewQuery::Deferred { stream, consumer, from } => {
                 self.deferred((stream, consumer), *from).map(ViewResponse::Offsets)
             }
+            ViewQuery::Errors { stream, consumer, from } => self.errors(stream, consumer, *from),
             ViewQuery::Controls { stream } => self.controls(stream).map(ViewResponse::Controls),
             ViewQuery::Messages { stream, from } => {
                 self.messages(stream, *from).map(ViewResponse::Messages)
@@ -199,6 +224,25 @@ impl StreamView {
         let Some(found) = found.map_err(|e| scope.engine(e))? else { return Ok(Vec::new()) };
         let found = record::decode_consumer(found).map_err(|e| scope.record("consumer", e))?;
         page(found.backlog.offsets(Lookup { scope, reads: &view, name }, from), |_| OFFSET_COST)
+    }
+
+    fn errors(&self, name: &Bytes, consumer: &Bytes, from: u64) -> Result<ViewResponse, Stop> {
+        let (view, scope) = (&*self.view, &self.scope);
+        let found = view.get(Tree::Meta, &scope.consumer_key(name, consumer));
+        let Some(found) = found.map_err(|e| scope.engine(e))? else {
+            return Ok(ViewResponse::Errors(Vec::new(), None));
+        };
+        let mut found = record::decode_consumer(found).map_err(|e| scope.record("consumer", e))?;
+        let bound = |offset| Bound::Included(Bytes::from(scope.open_key(name, consumer, offset)));
+        let span = (bound(from), bound(u64::MAX));
+        for pair in scope.scan(&view, Tree::Meta, &span).take(LOOKED_AT_MAX + 1) {
+            let (key, value) = pair?;
+            let offset = record::offset_of(&key).unwrap_or_default();
+            record::decode_open(&mut found, offset, value)
+                .map_err(|e| scope.record("stream", e))?;
+        }
+        let (errors, next) = found.saved_errors(Lookup { scope, reads: &view, name }, from)?;
+        Ok(ViewResponse::Errors(errors, next))
     }
 
     fn controls(&self, stream: &Bytes) -> Result<Vec<SavedControl>, Stop> {

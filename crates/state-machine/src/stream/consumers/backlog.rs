@@ -23,7 +23,7 @@ use bytes::Bytes;
 use super::delay::{Delay, Wait};
 use crate::error::MachineError;
 use crate::lock::Step;
-use crate::stream::records::lookup::Lookup;
+use crate::stream::records::lookup::{Lookup, Results};
 
 /// Follows the stream's name in all keys of backlogs.
 const BACKLOG: u8 = 8;
@@ -39,7 +39,9 @@ const IS_DELAYED: u8 = 4;
 const WAS_DUE: u8 = 8;
 const HAS_FAILURES: u8 = 16;
 const IS_SUSPECT: u8 = 32;
-const ALL_FLAGS: u8 = HAS_KEY | IS_BLOCKED | IS_DELAYED | WAS_DUE | HAS_FAILURES | IS_SUSPECT;
+const HAS_ERROR: u8 = 64;
+const ALL_FLAGS: u8 =
+    HAS_KEY | IS_BLOCKED | IS_DELAYED | WAS_DUE | HAS_FAILURES | IS_SUSPECT | HAS_ERROR;
 
 /// The kinds of records of a backlog.
 #[derive(Clone, Copy)]
@@ -75,6 +77,8 @@ pub(crate) struct Deferred {
     pub(crate) failures: u64,
     /// As [`atoll_api::Delivery::is_suspect`].
     pub(crate) is_suspect: bool,
+    /// Why its last try has failed.
+    pub(crate) error: Option<String>,
 }
 
 impl Deferred {
@@ -85,6 +89,10 @@ impl Deferred {
     /// Whether its wait is the backoff after a delivery.
     pub(crate) fn is_retrying(&self) -> bool {
         self.wait.is_some() && (self.failures > 0 || self.is_suspect)
+    }
+
+    fn error_bytes(&self) -> u64 {
+        self.error.as_ref().map_or(0, String::len) as u64
     }
 
     /// Its time in the index of ready messages.
@@ -100,7 +108,8 @@ impl Deferred {
             | flag(self.wait.is_some(), IS_DELAYED)
             | flag(self.was_due.is_some(), WAS_DUE)
             | flag(self.failures > 0, HAS_FAILURES)
-            | flag(self.is_suspect, IS_SUSPECT));
+            | flag(self.is_suspect, IS_SUSPECT)
+            | flag(self.error.is_some(), HAS_ERROR));
         if let Some(Wait { delay, since }) = self.wait {
             w.varint(delay.sent.0).varint(delay.length_ms).varint(since.0);
         }
@@ -109,6 +118,9 @@ impl Deferred {
         }
         if self.failures > 0 {
             w.varint(self.failures);
+        }
+        if let Some(error) = &self.error {
+            w.field(error);
         }
         w.raw(self.key.as_deref().unwrap_or_default());
         w.finish()
@@ -125,6 +137,7 @@ impl Deferred {
         }
         let was_due = (flags & WAS_DUE != 0).then(|| r.varint("end of a wait")).transpose()?;
         let failures = (flags & HAS_FAILURES != 0).then(|| r.varint("failures")).transpose()?;
+        let error = (flags & HAS_ERROR != 0).then(|| r.string("last error")).transpose()?;
         // Copy the key, or it would keep a block of the engine in memory.
         let key = (flags & HAS_KEY != 0).then(|| Bytes::copy_from_slice(&r.rest()));
         Ok(Self {
@@ -135,6 +148,7 @@ impl Deferred {
             was_due: was_due.map(Timestamp),
             failures: failures.unwrap_or(0),
             is_suspect: flags & IS_SUSPECT != 0,
+            error,
         })
     }
 }
@@ -189,6 +203,8 @@ pub(crate) struct Backlog {
     blocked: u64,
     /// The delayed messages that wait for a retry.
     retrying: u64,
+    /// The bytes of the last errors of all messages.
+    pub(crate) error_bytes: u64,
     /// No wait began after this time.
     since_max: Timestamp,
 }
@@ -242,6 +258,7 @@ impl Backlog {
     fn count_in(&mut self, message: &Deferred) {
         self.all.add((Timestamp(0), message.offset));
         self.blocked += u64::from(message.is_blocked);
+        self.error_bytes += message.error_bytes();
         self.retrying += u64::from(message.is_retrying());
         if message.is_ready() {
             self.ready.add((message.ready_at(), message.offset));
@@ -275,6 +292,7 @@ impl Backlog {
             remove(&mut self.delayed, Index::Due, wait.due())?;
         }
         self.blocked = self.blocked.saturating_sub(message.is_blocked.into());
+        self.error_bytes = self.error_bytes.saturating_sub(message.error_bytes());
         self.retrying = self.retrying.saturating_sub(message.is_retrying().into());
         if self.count() == 0 {
             *self = Self::default();
@@ -351,12 +369,29 @@ impl Backlog {
         lookup: Lookup<'a>,
         from: u64,
     ) -> impl Iterator<Item = Result<u64, MachineError>> + use<'a> {
+        self.scan_from(lookup, from).map(|pair| Ok(last_number(&pair?.0).unwrap_or_default()))
+    }
+
+    /// The deferred messages from `from` on.
+    pub(crate) fn messages<'a>(
+        &self,
+        lookup: Lookup<'a>,
+        from: u64,
+    ) -> impl Iterator<Item = Result<Deferred, MachineError>> + use<'a> {
+        let scope = lookup.scope;
+        self.scan_from(lookup, from).map(move |pair| {
+            let (key, value) = pair?;
+            let message = Deferred::decode(last_number(&key).unwrap_or_default(), value);
+            message.map_err(|e| scope.record("deferred message", e))
+        })
+    }
+
+    fn scan_from<'a>(&self, lookup: Lookup<'a>, from: u64) -> Results<'a, Pair> {
         let from = self.first().map_or(u64::MAX, |first| first.max(from));
         let keys = [from, u64::MAX];
         let keys =
             keys.map(|offset| self.entry_key(lookup.name, Index::All, (Timestamp(0), offset)));
-        let records = lookup.scan(keys, Direction::Forward);
-        records.map(|pair| Ok(last_number(&pair?.0).unwrap_or_default()))
+        lookup.scan(keys, Direction::Forward)
     }
 
     fn first_from(
@@ -404,8 +439,11 @@ impl Backlog {
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.varint(self.id).varint(self.blocked).varint(self.since_max.0);
         [self.all, self.ready, self.delayed].into_iter().for_each(|queue| queue.encode(w));
-        if self.retrying > 0 {
+        if self.retrying > 0 || self.error_bytes > 0 {
             w.varint(self.retrying);
+        }
+        if self.error_bytes > 0 {
+            w.varint(self.error_bytes);
         }
     }
 
@@ -419,6 +457,7 @@ impl Backlog {
             ready: Queue::decode(r)?,
             delayed: Queue::decode(r)?,
             retrying: if r.remaining() > 0 { r.varint("retrying messages")? } else { 0 },
+            error_bytes: if r.remaining() > 0 { r.varint("bytes of errors")? } else { 0 },
         })
     }
 
@@ -551,6 +590,8 @@ mod tests {
         let failed = Deferred { offset: 2, failures: 3, is_suspect: true, ..Deferred::default() };
         let due = Deferred { was_due: Some(Timestamp(9)), ..failed.clone() };
         assert_eq!(due.encode(), [56, 9, 3]);
+        let due = Deferred { error: Some("e".into()), ..due };
+        assert_eq!(due.encode(), b"\x78\x09\x03\x01e");
         assert_eq!(Deferred::decode(2, due.encode().into()), Ok(due));
 
         let delay = Delay { sent: Timestamp(3), length_ms: 6 };

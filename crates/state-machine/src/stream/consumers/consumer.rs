@@ -3,6 +3,7 @@
 
 mod assign;
 mod deferral;
+mod jobs;
 mod lapse;
 mod sent;
 
@@ -151,6 +152,8 @@ pub(crate) struct Consumer {
     pub(crate) backlog: Backlog,
     /// The open messages that are not deferred.
     open: BTreeMap<u64, Open>,
+    /// Why the last try of such a message has failed. Since format 6.
+    pub(crate) errors: BTreeMap<u64, String>,
     /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
     spent: BTreeSet<u64>,
@@ -293,6 +296,12 @@ impl Consumer {
                 AtCrash::Unknown => self.back_off(offset, token, BACKOFF_MIN_MS),
                 AtCrash::Waiting => continue,
             });
+            if rules.has(Feature::JobErrors) {
+                self.note_error(
+                    offset,
+                    "the worker ended or lost its session while it had the job",
+                );
+            }
             if let Some(open) = self.open.get_mut(&offset) {
                 // Only format 4 has suspects, and only it has workers that report.
                 open.is_suspect = was_suspect || progress != Progress::WITHOUT_REPORTS;
@@ -387,6 +396,7 @@ impl Consumer {
     /// consumer that may have deferred messages needs [`Consumer::settle_open`].
     pub(crate) fn settle(&mut self, offset: u64) {
         let Some(open) = self.open.remove(&offset) else { return };
+        self.errors.remove(&offset);
         self.note_changed(offset);
         self.unindex(offset, open.state);
         if !self.by_key {

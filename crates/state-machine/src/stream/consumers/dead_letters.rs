@@ -8,7 +8,6 @@ use atoll_base::{Code, Feature, injected_bug};
 use bytes::Bytes;
 
 use super::consumer::State;
-use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -31,8 +30,32 @@ const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
 /// The first of the headers that a dead letter gets.
 const STREAM_HEADER: &str = "atoll-stream";
 const CONSUMER_HEADER: &str = "atoll-consumer";
+const FAILURES_HEADER: &str = "atoll-failures";
+const ERROR_HEADER: &str = "atoll-error";
 /// Names the only consumer that gets a redriven message. As a header, it is part of backups.
 const REDRIVEN_HEADER: &str = "atoll-redriven-for";
+
+/// What the headers of a dead letter say about its failures.
+pub(crate) struct Origin {
+    pub(crate) consumer: Option<Bytes>,
+    pub(crate) failures: u64,
+    pub(crate) error: Option<String>,
+}
+
+impl Origin {
+    pub(crate) fn of(headers: &[Header]) -> Self {
+        // Earlier headers are the publisher's.
+        let own = || headers.iter().rev().take_while(|(name, _)| name != STREAM_HEADER);
+        let value =
+            |wanted: &'static str| own().find(|(name, _)| name == wanted).map(|it| it.1.clone());
+        let string = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
+        Self {
+            consumer: value(CONSUMER_HEADER),
+            failures: value(FAILURES_HEADER).and_then(|it| string(it).parse().ok()).unwrap_or(0),
+            error: value(ERROR_HEADER).map(string),
+        }
+    }
+}
 
 /// The consumer for which the message was redriven, if it was.
 pub(crate) fn redriven_for(headers: &[Header]) -> Option<&Bytes> {
@@ -97,15 +120,35 @@ impl StreamTable {
         Ok(appended)
     }
 
+    /// Appends one dead letter to its stream. The caller must remove it, and deliver to workers.
+    pub(crate) fn append_redriven(
+        &mut self,
+        name: &Bytes,
+        letter: Message,
+        step: &mut Step<'_, '_>,
+    ) -> Result<u64, Stop> {
+        let stream = self.live(name)?;
+        let message = redriven(letter);
+        let record =
+            Encoded::new(&message, stream.next_stamp(step), step.clock, stream.allows_ttl());
+        let more = (1, record.bytes.len() as u64);
+        check_space(name, stream, more)?;
+        AddedBySubject::default().add(stream, &message.subject, Lookup::of(name, step))?;
+        Evicted::default().make_room(name, stream, more, step)?;
+        let offset = self.append(name, record, step)?;
+        self.live_mut(name)?.added.redriven_end = offset + 1;
+        Ok(offset)
+    }
+
     /// Appends spent messages to the dead-letter stream and settles them, in one entry (STREAM-4).
     /// If that stream is full, they stay spent.
     pub(crate) fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         self.has_more_spent = false;
-        let (mut count, mut bytes, rules) = (0, 0, step.counters.rules);
+        let (mut count, mut bytes) = (0, 0);
         let names: Vec<Bytes> = self.with_spent.iter().cloned().collect();
         for name in names {
             let dead = dead_letters_of(&name);
-            while let Some((consumer, offset, failures)) = self.next_spent(&name, rules) {
+            while let Some((consumer, offset, failures)) = self.next_spent(&name, step) {
                 let is_pull = self.streams[&name].consumers[&consumer].pull.is_some();
                 if is_pull {
                     // If the shard has too many streams, the message stays.
@@ -120,7 +163,10 @@ impl StreamTable {
                     self.has_more_spent = true;
                     return Ok(());
                 }
-                let letter = dead_letter(&name, &consumer, (offset, failures), step)?;
+                let mut letter = dead_letter(&name, &consumer, (offset, failures), step)?;
+                if let Some(error) = self.streams[&name].consumers[&consumer].errors.get(&offset) {
+                    letter.headers.push((ERROR_HEADER.into(), error.clone().into()));
+                }
                 let letter = Encoded::new(&letter, target.next_stamp(step), step.clock, false);
                 count += 1;
                 bytes += letter.bytes.len();
@@ -145,7 +191,7 @@ impl StreamTable {
                 }
                 self.deliver_all(&dead, step)?;
             }
-            if self.next_spent(&name, rules).is_none() {
+            if self.next_spent(&name, step).is_none() {
                 self.with_spent.remove(&name);
             }
         }
@@ -154,17 +200,18 @@ impl StreamTable {
 
     /// The first spent message of a stream: its consumer, offset and failures. A pull consumer
     /// keeps the messages without deliveries left, as nats-server does, until it has too many.
-    fn next_spent(&self, name: &Bytes, rules: FormatRules) -> Option<(Bytes, u64, u64)> {
+    fn next_spent(&self, name: &Bytes, step: &Step<'_, '_>) -> Option<(Bytes, u64, u64)> {
         let stream = self.streams.get(name)?;
         let has_surplus = |pull: &&PullState| {
             pull.exhausted.len() > PULL_OPEN_MAX
-                && rules.has(Feature::KeptUsedUpMessages)
+                && step.counters.rules.has(Feature::KeptUsedUpMessages)
                 && stream.follows_consumers()
         };
         stream.consumers.iter().find_map(|(consumer, found)| {
             let surplus =
                 found.pull.as_deref().filter(has_surplus).and_then(|it| it.exhausted.first());
-            let offset = *found.spent().first().or(surplus.map(|(_, offset)| offset))?;
+            let spent = found.spent().iter().find(|it| !step.is_being_cancelled(name, **it));
+            let offset = *spent.or(surplus.map(|(_, offset)| offset))?;
             Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
         })
     }
@@ -243,7 +290,7 @@ fn dead_letter(
         header(STREAM_HEADER, stream.clone()),
         header(CONSUMER_HEADER, consumer.clone()),
         header("atoll-offset", Bytes::from(offset.to_string())),
-        header("atoll-failures", Bytes::from(failures.to_string())),
+        header(FAILURES_HEADER, Bytes::from(failures.to_string())),
     ]);
     let (subject, key, body) = (message.subject, message.key, message.body);
     Ok(NewMessage { subject, key, id: None, headers, body, delay_ms: 0 })

@@ -289,6 +289,7 @@ impl StreamTable {
     pub(crate) fn fail(
         &mut self,
         delivery: &DeliveryId,
+        reason: &str,
         step: &mut Step<'_, '_>,
         count: impl FnOnce(&mut Consumer) -> Failed,
     ) -> Result<(), Stop> {
@@ -299,6 +300,7 @@ impl StreamTable {
             step.effects.push(Effect::Stream(over));
         }
         let failed = count(consumer);
+        consumer.note_error(delivery.offset, reason);
         self.note_failed(&delivery.stream, &delivery.consumer, failed, step);
         Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)
     }

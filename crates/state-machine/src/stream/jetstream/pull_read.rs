@@ -239,7 +239,7 @@ impl StreamState {
             newest: self.added.newest,
             subjects: self.extended.as_ref().map_or(0, |it| it.subjects),
             consumers: self.pull_consumers() as u64,
-            edits: self.extended.as_ref().map_or(0, |it| it.edits),
+            edits: self.extended.as_ref().map_or(self.rewrites, |it| it.edits),
         }
     }
 

@@ -13,6 +13,7 @@ use crate::error::damaged;
 use crate::keys::{Scope, borrowed};
 use crate::overlay::with_placeholders;
 use crate::state_machine::StateMachine;
+use crate::stream::consumers::consumer::Consumer;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, decode_intact, offset_since, read_message};
@@ -106,13 +107,15 @@ impl StateMachine {
         streams.map(|it| it.ids.stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// An estimate of the bytes of the records that consumers have for their deferred messages.
+    /// An estimate of the bytes of the records that consumers have for their deferred messages, and
+    /// of the last errors of jobs.
     #[must_use]
     pub fn backlog_bytes(&self) -> u64 {
         let bytes = self.streams.streams.iter().map(|(name, stream)| {
             let count: u64 = stream.consumers.values().map(|it| it.backlog.count()).sum();
+            let errors: u64 = stream.consumers.values().map(Consumer::error_bytes).sum();
             // A message has about three records, each with the stream's name in its key.
-            count.saturating_mul(3 * (name.len() as u64 + 40))
+            count.saturating_mul(3 * (name.len() as u64 + 40)).saturating_add(errors)
         });
         bytes.fold(0, u64::saturating_add)
     }

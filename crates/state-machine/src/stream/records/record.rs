@@ -21,6 +21,7 @@ use crate::keys::{self, Scope, Span};
 use crate::shares::{read_head, write_head};
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, Open, State};
+use crate::stream::consumers::delay::Delay;
 use crate::stream::consumers::progress::{Progress, Silence};
 use crate::stream::jetstream::pull_state::PullState;
 use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
@@ -46,6 +47,8 @@ const SENT: u8 = 6;
 const SUSPECT: u8 = 7;
 /// Since format 6.
 const SENT_DATED: u8 = 8;
+/// Begins the record of a message with a last error. Since format 6.
+const ERROR: u8 = 9;
 
 /// Marks the dead letter of a message that is lost.
 const DAMAGED_HEADER: &str = "atoll-damaged";
@@ -194,6 +197,9 @@ pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
             w.varint(*aged_until);
         }
     }
+    if stream.rewrites > 0 {
+        w.varint(stream.rewrites);
+    }
     w.finish()
 }
 
@@ -230,6 +236,9 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
             ..Extended::default()
         }));
         stream.set_extras(extras);
+    }
+    if r.remaining() > 0 {
+        stream.rewrites = r.varint("rewritten messages")?;
     }
     r.finish("stream")?;
     if stream.first == 0 || stream.first > stream.next {
@@ -346,6 +355,9 @@ pub(crate) fn encode_open(consumer: &Consumer, at: u64) -> Option<Vec<u8>> {
     let mut w = Writer::default();
     if consumer.pull.is_none() {
         let open = consumer.open().get(&at)?;
+        if let Some(error) = consumer.errors.get(&at) {
+            w.u8(ERROR).field(error);
+        }
         write_open(open, &mut w).raw(&open.key);
     } else {
         for (offset, open) in consumer.open().range(at..at + OFFSETS_PER_RECORD) {
@@ -382,8 +394,13 @@ pub(crate) fn decode_open(
     at: u64,
     bytes: Bytes,
 ) -> Result<(), DecodeError> {
+    let has_error = bytes.first() == Some(&ERROR);
     let mut r = Reader::new(bytes);
     if consumer.pull.is_none() {
+        if has_error {
+            r.u8("state of a message")?;
+            consumer.errors.insert(at, r.string("last error")?);
+        }
         let open = read_open(&mut r)?;
         // Copy the key, or it would keep a block of the engine in memory.
         consumer.insert(at, Open { key: Bytes::copy_from_slice(&r.rest()), ..open });
@@ -464,6 +481,13 @@ pub(crate) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
     decode_stamps(&mut Reader::new(known_part(bytes.clone()))).map(|(at, _)| at)
 }
 
+/// The delay of a stored message, from its first bytes.
+pub(crate) fn message_delay(head: Bytes) -> Result<Delay, DecodeError> {
+    let mut r = Reader::new(known_part(head));
+    let (_, sent) = decode_stamps(&mut r)?;
+    Ok(Delay { sent, length_ms: r.varint("message delay")? })
+}
+
 /// Fails for a lost message whose subject is longer than its head.
 pub(crate) fn message_subject(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     let mut r = Reader::new(known_part(bytes.clone()));
@@ -524,6 +548,7 @@ mod tests {
     fn fuzz_stream_records() {
         atoll_fuzz::check(decode_stream);
         atoll_fuzz::check(decode_member);
+        atoll_fuzz::check(message_delay);
         atoll_fuzz::check(decode_message_id);
         atoll_fuzz::check(|bytes| message_stamp(&bytes));
         atoll_fuzz::check(|bytes| message_subject(&bytes));

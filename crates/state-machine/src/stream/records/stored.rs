@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::Message;
 use atoll_api::control_op::{ControlId, SavedControl};
+use atoll_api::resource::Resource;
 use atoll_base::codec::DecodeError;
 use atoll_base::{Feature, Timestamp};
 use atoll_storage::engine::is_placeholder;
@@ -129,6 +130,7 @@ impl StreamTable {
         &self,
         scope: &Scope,
         rules: FormatRules,
+        locked: &BTreeMap<Resource, u32>,
     ) -> Result<BTreeMap<Bytes, Bytes>, String> {
         let (mut all, mut usage) = (BTreeMap::new(), UsageTotals::default());
         let mut put = |key: Vec<u8>, value: Vec<u8>| {
@@ -155,7 +157,9 @@ impl StreamTable {
                 let continues =
                     rules.has(Feature::BoundedAssignment) && self.removable.contains(name);
                 let unopened = found.wants_more(stream.next, rules) && !continues;
-                if let Some(offset) = found.assignable().or(unopened.then_some(found.cursor))
+                let is_free = |it: &u64| !locked.contains_key(&Resource::Job(name.clone(), *it));
+                if let Some(offset) =
+                    found.assignable().find(is_free).or(unopened.then_some(found.cursor))
                     && !stream.controls.holds_back(consumer, found)
                 {
                     valid =

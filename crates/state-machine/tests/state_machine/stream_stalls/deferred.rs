@@ -261,13 +261,21 @@ fn postpone(delivery: DeliveryId) -> StreamOp {
 fn any_number_of_retries_blocks_nothing_and_takes_no_memory() {
     let mut shard = Shard::of_format_6(Retention::Work);
     shard.join_with_tries("a", 1000, 2);
+    let mut sizes = Vec::new();
     for batches in 1..=4 {
         shard.publish("", 0, 1000).unwrap();
-        shard.settle_all("a", postpone);
+        shard.settle_all("a", |delivery| StreamOp::Fail {
+            delivery,
+            pause_ms: Some(POSTPONED_MS),
+            reason: "no route".into(),
+        });
+        let copy = || drop(std::hint::black_box(shard.steady.state_machine.clone()));
+        sizes.push(allocation_counter::measure(copy).bytes_total);
         assert_eq!((shard.consumer().paused, shard.consumer().delayed), (1000 * batches, 0));
         assert_eq!(shard.steady.records_with_tag(OPEN), 0);
         assert_eq!(shard.steady.state_machine.timed().len(), 1, "only the lease has a timer");
     }
+    assert!(sizes[3] < sizes[0] + 3000, "less than a byte for each further retry: {sizes:?}");
     shard.publish("", 0, 1).unwrap();
     assert_eq!(shard.held("a"), [4001]);
 }

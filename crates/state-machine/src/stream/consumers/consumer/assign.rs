@@ -59,11 +59,14 @@ impl Consumer {
             if allowance <= 0 && !self.take_from_busy_worker(&mut allowance) {
                 break;
             }
-            if let Some(offset) = self.next_to_recall(rules) {
+            if let Some(offset) = self.next_to_recall(self.next_deliverable(name, step), rules) {
                 let message = self.backlog.take(name, offset, step)?;
                 self.hold_in_memory(message);
+                if step.is_being_cancelled(name, offset) {
+                    continue;
+                }
             }
-            let Some(offset) = self.deliverable.first().copied() else {
+            let Some(offset) = self.next_deliverable(name, step) else {
                 let overdue = self.next_overdue(rules);
                 if let Some((due, offset)) = overdue
                     && (self.cursor >= end || due < unopened_since)
@@ -89,7 +92,9 @@ impl Consumer {
                     }
                     Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
                 }
-                if rules.has(Feature::BoundedAssignment) && self.deliverable.is_empty() {
+                if rules.has(Feature::BoundedAssignment)
+                    && self.next_deliverable(name, step).is_none()
+                {
                     *passed += 1 + ((step.overlay.cost() - cost_before) / PASSED_BYTES) as usize;
                     if *passed >= PASSED_PER_ENTRY {
                         break;
@@ -106,6 +111,10 @@ impl Consumer {
             given.push(Given { offset, token, worker, is_started: token <= progress.started });
         }
         Ok(given)
+    }
+
+    fn next_deliverable(&self, name: &Bytes, step: &Step<'_, '_>) -> Option<u64> {
+        self.deliverable.iter().copied().find(|offset| !step.is_being_cancelled(name, *offset))
     }
 
     /// One of the free workers with the fewest messages, by turns. Otherwise all partitions would
@@ -135,9 +144,9 @@ impl Consumer {
         !self.deliverable.is_empty() || !self.spent.is_empty()
     }
 
-    /// A deliverable message, if a worker is free to take it.
-    pub(in crate::stream) fn assignable(&self) -> Option<u64> {
-        self.deliverable.first().copied().filter(|_| !self.free.is_empty())
+    /// The deliverable messages, if a worker is free to take one.
+    pub(in crate::stream) fn assignable(&self) -> impl Iterator<Item = u64> {
+        self.deliverable.iter().copied().take_while(|_| !self.free.is_empty())
     }
 
     /// Whether a worker is free and a further message can be brought into memory, so that
@@ -145,7 +154,7 @@ impl Consumer {
     pub(in crate::stream) fn wants_more(&self, end: u64, rules: FormatRules) -> bool {
         !self.free.is_empty()
             && (self.can_take(end, rules)
-                || self.next_to_recall(rules).is_some()
+                || self.next_to_recall(self.deliverable.first().copied(), rules).is_some()
                 || self.next_overdue(rules).is_some())
     }
 
@@ -167,9 +176,9 @@ impl Consumer {
     }
 
     /// The deferred message that is the next one to deliver, if there is room for it.
-    fn next_to_recall(&self, rules: FormatRules) -> Option<u64> {
+    fn next_to_recall(&self, in_memory: Option<u64>, rules: FormatRules) -> Option<u64> {
         let offset = self.backlog.first_ready().filter(|_| self.has_room(rules))?;
-        self.deliverable.first().is_none_or(|first| offset < *first).then_some(offset)
+        in_memory.is_none_or(|first| offset < first).then_some(offset)
     }
 
     /// The due time and the offset of the deferred message that was due first, if there is room for it.

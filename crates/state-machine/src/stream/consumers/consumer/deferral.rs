@@ -87,12 +87,13 @@ impl Consumer {
             self.set(offset, delay.start(now, rules));
             return true;
         }
+        let error = self.errors.remove(&offset);
         self.settle(offset);
         let wait = delay.wait(now);
         let was_due = (wait.is_none() && orders_retries_by_time(retention)).then_some(now.latest);
         let key = self.by_key.then_some(key);
         let message =
-            Deferred { offset, key, is_blocked: false, wait, was_due, failures, is_suspect };
+            Deferred { offset, key, is_blocked: false, wait, was_due, failures, is_suspect, error };
         self.backlog.insert(name, &message, step);
         true
     }
@@ -109,7 +110,8 @@ impl Consumer {
     }
 
     pub(super) fn hold_in_memory(&mut self, message: Deferred) {
-        let Deferred { offset, key, failures, is_suspect, .. } = message;
+        let Deferred { offset, key, failures, is_suspect, error, .. } = message;
+        self.errors.extend(error.map(|text| (offset, text)));
         self.changed_open.insert(offset);
         let key = key.unwrap_or_default();
         self.insert(offset, Open { key, failures, is_suspect, ..Open::without_key(State::Ready) });

@@ -1,0 +1,142 @@
+//! Commands and queries on the jobs of a queue. Since format 6. The bytes are described in
+//! `docs/formats/commands.md`.
+
+use atoll_base::{Timestamp, codec};
+use bytes::Bytes;
+
+use crate::message::NewMessage;
+use crate::queued_job::{JobOutcome, QueuedJob, QueuedJobId, QueuedJobState};
+
+/// A command on jobs. It applies to all consumers of the stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum QueueOp {
+    /// Removes a job unless a worker has it.
+    Cancel(QueuedJobId),
+    /// Ends the delay or backoff of a job, or moves a dead letter back to its stream.
+    RunNow(QueuedJobId),
+    /// Cancels a bounded number of jobs.
+    Purge {
+        /// The first job.
+        from: QueuedJobId,
+        /// The jobs from this offset on stay.
+        before: u64,
+    },
+    /// Appends messages that are due at a time. Its reply is that of a publish.
+    PublishAt {
+        /// Their own delays are ignored.
+        messages: Vec<NewMessage>,
+        /// The time.
+        due: Timestamp,
+    },
+}
+
+/// The reply to a [`QueueOp`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QueueReply {
+    /// The reply to a command on one job.
+    Changed(JobOutcome),
+    /// The reply to a purge.
+    Purged {
+        /// The jobs that it has cancelled.
+        count: u64,
+        /// The first offset and the end of those that it has not looked at.
+        rest: Option<(u64, u64)>,
+    },
+}
+
+/// Reads a bounded part of a consumer's jobs, in the order of their offsets.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JobsQuery {
+    /// The consumer. Any name fits a work stream that has none yet.
+    pub consumer: Bytes,
+    /// 0, or the `resume` of the previous part.
+    pub from: u64,
+    /// What to return.
+    pub select: SelectJobs,
+}
+
+/// What a [`JobsQuery`] returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SelectJobs {
+    /// At most so many jobs in this state.
+    List(QueuedJobState, u64),
+    /// The counts of the jobs in the stream.
+    Count,
+    /// The count of the dead letters.
+    CountDead,
+}
+
+/// The response to a [`JobsQuery`].
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct FoundJobs {
+    /// The listed jobs.
+    pub jobs: Vec<QueuedJob>,
+    /// The counts of this part. A state may occur twice.
+    pub counts: Vec<(QueuedJobState, u64)>,
+    /// The offset at which the next part begins.
+    pub resume: Option<u64>,
+}
+
+/// The last error of a job, in a backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SavedError {
+    /// The job.
+    pub offset: u64,
+    /// The text.
+    pub text: String,
+}
+
+impl FoundJobs {
+    /// Bytes that it counts against limits of responses.
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        self.jobs.iter().map(QueuedJob::cost).sum()
+    }
+}
+
+codec! { enum QueueOp {
+    1 => Cancel(job),
+    2 => RunNow(job),
+    3 => Purge { from, before },
+    4 => PublishAt { messages, due },
+} }
+codec! { enum QueueReply { 1 => Changed(outcome), 2 => Purged { count, rest } } }
+codec! { struct JobsQuery { consumer, from, select } }
+codec! { enum SelectJobs { 1 => List(state, limit), 2 => Count, 3 => CountDead } }
+codec! { struct FoundJobs { jobs, counts, resume } }
+codec! { struct SavedError { offset, text } }
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::codec::{Field, Reader, Writer};
+
+    use super::*;
+
+    fn bytes_of(value: &impl Field) -> Vec<u8> {
+        let mut w = Writer::default();
+        w.field(value);
+        w.finish()
+    }
+
+    #[test]
+    fn commands_on_jobs_have_golden_bytes() {
+        let job = QueuedJobId::dead(None, 7);
+        assert_eq!(bytes_of(&QueueOp::Cancel(job)), [1, 1, 0, 7]);
+        assert_eq!(bytes_of(&QueueOp::RunNow(job)), [2, 1, 0, 7]);
+        assert_eq!(bytes_of(&QueueOp::Purge { from: job, before: 9 }), [3, 1, 0, 7, 9]);
+        assert_eq!(
+            bytes_of(&QueueOp::PublishAt { messages: vec![], due: Timestamp(9) }),
+            [4, 0, 9]
+        );
+        assert_eq!(bytes_of(&QueueReply::Changed(JobOutcome::Done(job))), [1, 0, 1, 0, 7]);
+        assert_eq!(bytes_of(&QueueReply::Purged { count: 3, rest: Some((4, 5)) }), [2, 3, 1, 4, 5]);
+        assert_eq!(bytes_of(&SavedError { offset: 7, text: "e".into() }), b"\x07\x01e");
+    }
+
+    #[test]
+    fn fuzz_queue_commands() {
+        atoll_fuzz::check(|bytes| QueueOp::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| JobsQuery::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| FoundJobs::decode(&mut Reader::new(bytes)));
+    }
+}

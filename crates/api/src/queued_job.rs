@@ -1,0 +1,247 @@
+//! What programs see of the *jobs* of a queue: the messages that a consumer has yet to finish.
+
+use std::fmt;
+use std::str::FromStr;
+
+use atoll_base::{Code, Failure, LeaseId, codec};
+
+use crate::message::Message;
+
+/// Bytes of a job's last error. A longer text is cut at the end of a character.
+pub const JOB_ERROR_BYTES_MAX: usize = 1024;
+/// Jobs of one page.
+pub const JOBS_PER_PAGE_MAX: u64 = 1000;
+
+/// Names a job within its stream, until the stream is deleted, or restored from a backup that is older
+/// than the job. A job gets a new id when it becomes a dead letter, and when that is retried.
+///
+/// As text: `17`, or `3:17` in partition 3. That of a dead letter begins with `dead:`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
+pub struct QueuedJobId {
+    /// Whether the offset is one of the dead-letter stream.
+    pub is_dead: bool,
+    /// Its partition, if the stream has partitions.
+    pub partition: Option<u32>,
+    /// The offset of its message.
+    pub offset: u64,
+}
+
+/// The state of a job at one consumer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum QueuedJobState {
+    /// It is due, and waits for a worker or for an earlier job of its key.
+    Waiting,
+    /// It is not due yet.
+    Delayed,
+    /// A worker has it, perhaps still in its buffer.
+    InProgress,
+    /// It has failed, and waits for its next try or to become a dead letter.
+    Retrying,
+    /// It is a dead letter.
+    Dead,
+}
+
+/// A job at one consumer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct QueuedJob {
+    /// Its id.
+    pub id: QueuedJobId,
+    /// Its state.
+    pub state: QueuedJobState,
+    /// Its message. A damaged one has no body, and the header `atoll-damaged`.
+    pub message: Message,
+    /// The tries that have failed.
+    pub failures: u64,
+    /// Why the last try has failed, if that is known.
+    pub last_error: Option<String>,
+    /// When its delay or backoff ends, in milliseconds since 1970.
+    pub due_at_ms: Option<u64>,
+    /// The session of the worker that has it.
+    pub worker: Option<LeaseId>,
+    /// The IP address of that worker, if it is known.
+    pub worker_host: Option<String>,
+}
+
+/// Jobs in the order of their ids.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct QueuedJobPage {
+    /// The jobs. There may be none although a further page has some.
+    pub jobs: Vec<QueuedJob>,
+    /// Where the next page begins; `None` after the last one.
+    pub next: Option<QueuedJobId>,
+}
+
+/// The number of a consumer's jobs in each [`QueuedJobState`].
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct QueuedJobCounts([u64; QueuedJobState::ALL.len()]);
+
+/// The result of a change of one job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum JobOutcome {
+    /// The change was made. The id is a new one if a dead letter was retried.
+    Done(QueuedJobId),
+    /// It came too late: a worker has the job.
+    InProgress,
+    /// It came too late: the job is finished or cancelled, or has another id by now.
+    Gone,
+}
+
+impl QueuedJobId {
+    /// The id of the message with this partition and offset.
+    #[must_use]
+    pub fn new(partition: Option<u32>, offset: u64) -> Self {
+        Self { is_dead: false, partition, offset }
+    }
+
+    /// The id of the message with this partition and offset in the dead-letter stream.
+    #[must_use]
+    pub fn dead(partition: Option<u32>, offset: u64) -> Self {
+        Self { is_dead: true, partition, offset }
+    }
+
+    /// The id within its partition. `count` is the number of the stream's partitions, or 0.
+    #[doc(hidden)]
+    pub fn within_partition(self, stream: &[u8], count: u32) -> Result<Self, Failure> {
+        if self.partition.map_or(count == 0, |it| it < count) {
+            return Ok(Self { partition: None, ..self });
+        }
+        let stream = stream.escape_ascii();
+        let text = format!("job {self} is not of stream {stream}, which has {count} partitions");
+        Err(Failure::new(Code::NotFound, text))
+    }
+}
+
+impl fmt::Display for QueuedJobId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_dead {
+            f.write_str("dead:")?;
+        }
+        if let Some(partition) = self.partition {
+            write!(f, "{partition}:")?;
+        }
+        write!(f, "{}", self.offset)
+    }
+}
+
+impl FromStr for QueuedJobId {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        let invalid = |_: std::num::ParseIntError| {
+            let text =
+                format!("\"{text:.64}\" is not the id of a job, such as 17, 3:17 or dead:17");
+            Failure::new(Code::InvalidArgument, text)
+        };
+        let of_dead = text.strip_prefix("dead:");
+        let rest = of_dead.unwrap_or(text);
+        let (partition, offset) = match rest.split_once(':') {
+            Some((partition, offset)) => (Some(partition.parse().map_err(invalid)?), offset),
+            None => (None, rest),
+        };
+        Ok(Self { is_dead: of_dead.is_some(), partition, offset: offset.parse().map_err(invalid)? })
+    }
+}
+
+impl QueuedJobState {
+    /// All states.
+    pub const ALL: &'static [Self] =
+        &[Self::Waiting, Self::Delayed, Self::InProgress, Self::Retrying, Self::Dead];
+
+    /// Its name in lower case, such as `in_progress`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Delayed => "delayed",
+            Self::InProgress => "in_progress",
+            Self::Retrying => "retrying",
+            Self::Dead => "dead",
+        }
+    }
+}
+
+impl QueuedJob {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(state: QueuedJobState, message: Message) -> Self {
+        let is_dead = state == QueuedJobState::Dead;
+        Self {
+            id: QueuedJobId { is_dead, partition: None, offset: message.offset },
+            state,
+            message,
+            failures: 0,
+            last_error: None,
+            due_at_ms: None,
+            worker: None,
+            worker_host: None,
+        }
+    }
+
+    /// Bytes that it counts against limits of responses.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        self.message.cost() + self.last_error.as_ref().map_or(0, String::len) as u64 + 128
+    }
+}
+
+impl QueuedJobCounts {
+    /// The number of jobs in a state.
+    #[must_use]
+    pub fn of(&self, state: QueuedJobState) -> u64 {
+        self.0[state as usize]
+    }
+
+    #[doc(hidden)]
+    pub fn count_in(&mut self, state: QueuedJobState, count: u64) {
+        self.0[state as usize] = self.of(state).saturating_add(count);
+    }
+}
+
+impl JobOutcome {
+    /// Whether the change came in time.
+    #[must_use]
+    pub fn is_done(self) -> bool {
+        matches!(self, Self::Done(_))
+    }
+}
+
+/// The part of an error's text that is kept.
+#[must_use]
+pub fn cut_error(text: &str) -> &str {
+    &text[..text.floor_char_boundary(JOB_ERROR_BYTES_MAX)]
+}
+
+codec! { struct QueuedJobId { is_dead, partition, offset } }
+codec! { enum QueuedJobState {
+    0 => Waiting, 1 => Delayed, 2 => InProgress, 3 => Retrying, 4 => Dead,
+} }
+codec! { struct QueuedJob {
+    id, state, message, failures, last_error, due_at_ms, worker, worker_host,
+} }
+codec! { enum JobOutcome { 0 => Done(id), 1 => InProgress, 2 => Gone } }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_ids_round_trip() {
+        for text in ["17", "3:17", "dead:17", "dead:3:17"] {
+            assert_eq!(text.parse::<QueuedJobId>().unwrap().to_string(), text);
+        }
+        for bad in ["", "dead", "3:", "1:2:3", "-1"] {
+            assert!(bad.parse::<QueuedJobId>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn fuzz_queued_job_id() {
+        atoll_fuzz::check_text(&["dead:3:17"], str::parse::<QueuedJobId>);
+    }
+}

@@ -1,0 +1,330 @@
+//! Lists and changes the jobs of a queue.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use atoll_api::queue_op::{FoundJobs, JobsQuery, QueueOp, QueueReply, SelectJobs};
+use atoll_api::queued_job::{
+    JOBS_PER_PAGE_MAX, JobOutcome, QueuedJobCounts, QueuedJobId, QueuedJobPage, QueuedJobState,
+};
+use atoll_api::{Appended, NewMessage, Reply, StreamOp, StreamReply};
+use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
+use atoll_client_connection::clock::millis;
+use atoll_cluster::catalog::partitions::Partitions;
+use atoll_cluster::{StreamQuery, StreamQueryResponse};
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+
+use super::Stream;
+use super::partitions::{each, spread_over};
+use crate::rpc::call::unexpected;
+
+/// A page ends after so many queries, or after the query with which it reaches so many bytes.
+const PAGE_QUERIES_MAX: usize = 512;
+const PAGE_BYTES_MAX: u64 = 512 << 10;
+
+/// The result of publishing a job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PublishedJob {
+    /// What names the job.
+    pub id: QueuedJobId,
+    /// The message was left out as a duplicate, and `id` names the original.
+    pub duplicate: bool,
+}
+
+impl PublishedJob {
+    pub(crate) fn new(partition: Option<u32>, appended: Appended) -> Self {
+        Self { id: QueuedJobId::new(partition, appended.offset), duplicate: appended.duplicate }
+    }
+}
+
+impl Stream {
+    /// As [`Stream::publish`], and returns the id of the job. Concurrent calls are neither batched nor
+    /// ordered; for many jobs use [`Stream::publish_with_partitions`] and [`QueuedJobId::new`].
+    ///
+    /// # Errors
+    /// As [`Stream::publish`].
+    pub async fn publish_job(&self, message: NewMessage) -> Result<PublishedJob, Failure> {
+        self.publish_one_job(&message, None).await
+    }
+
+    /// As [`Stream::publish_job`], for a job that is due at `time` by the cluster's clock, instead of
+    /// after its delay. With a past time it is due at once.
+    ///
+    /// ```no_run
+    /// # use atoll_client_lite::{Failure, NewMessage, Stream};
+    /// # async fn example(mails: Stream, monday: std::time::SystemTime) -> Result<(), Failure> {
+    /// let reminder = NewMessage { body: "invoice 17".into(), ..NewMessage::default() };
+    /// let job = mails.publish_job_at(reminder, monday).await?;
+    /// if !mails.cancel_job(job.id).await?.is_done() {
+    ///     println!("too late");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `InvalidArgument` if the time is over a year ahead, `PreconditionFailed` before cluster
+    /// format 6; otherwise as [`Stream::publish`].
+    pub async fn publish_job_at(
+        &self,
+        message: NewMessage,
+        time: SystemTime,
+    ) -> Result<PublishedJob, Failure> {
+        self.require_queued_jobs().await?;
+        self.publish_one_job(&message, Some(timestamp(time))).await
+    }
+
+    /// Returns a page of at most `limit` jobs that a consumer has in a state. `from` is the `next` of
+    /// the page before. A work stream without consumers shows its jobs under any name. Jobs that
+    /// change their state meanwhile may be missed.
+    ///
+    /// ```no_run
+    /// # use atoll_client_lite::{Failure, QueuedJobState, Stream};
+    /// # async fn example(mails: Stream) -> Result<(), Failure> {
+    /// for job in mails.list_jobs("mailer", QueuedJobState::Dead, None, 100).await?.jobs {
+    ///     println!("{}: {:?}", job.id, job.last_error);
+    ///     mails.run_job_now(job.id).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` if the stream or the consumer does not exist, `InvalidArgument` unless `limit` is 1
+    /// to 1,000, `PreconditionFailed` for a consumer of JetStream or before cluster format 6;
+    /// otherwise as [`Keyspace::get`](crate::Keyspace::get).
+    pub async fn list_jobs(
+        &self,
+        consumer: impl Into<Bytes>,
+        state: QueuedJobState,
+        from: Option<QueuedJobId>,
+        limit: u64,
+    ) -> Result<QueuedJobPage, Failure> {
+        let consumer: &Bytes = &consumer.into();
+        if !(1..=JOBS_PER_PAGE_MAX).contains(&limit) {
+            let text = format!("limit is {limit} jobs, 1 to {JOBS_PER_PAGE_MAX} are allowed");
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        self.require_queued_jobs().await?;
+        self.routed(|record| async move {
+            let record = record.as_ref();
+            let mut at = from.unwrap_or(QueuedJobId::new(record.map(|_| 0), 0));
+            at.is_dead = state == QueuedJobState::Dead;
+            let mut page = QueuedJobPage::default();
+            let mut bytes = 0;
+            for _ in 0..PAGE_QUERIES_MAX {
+                let (part, _) = self.locate_job(at, record)?;
+                let select = SelectJobs::List(state, limit - page.jobs.len() as u64);
+                let found = part.find_jobs(consumer, at.offset, select).await?;
+                bytes += found.cost();
+                for mut job in found.jobs {
+                    job.id.partition = at.partition;
+                    page.jobs.push(job);
+                }
+                at.offset = found.resume.unwrap_or(0);
+                if found.resume.is_none() {
+                    at.partition = at.partition.map(|it| it + 1);
+                    if at.partition == record.map(|it| it.count) {
+                        return Ok(page);
+                    }
+                }
+                if page.jobs.len() as u64 >= limit || bytes >= PAGE_BYTES_MAX {
+                    break;
+                }
+            }
+            page.next = Some(at);
+            Ok(page)
+        })
+        .await
+    }
+
+    /// Counts a consumer's jobs in each state. If the stream has delayed jobs, this takes a request
+    /// for about every 1,000 jobs that the workers have not reached, so the counts are not of one moment.
+    ///
+    /// # Errors
+    /// As [`Stream::list_jobs`].
+    pub async fn count_jobs(&self, consumer: impl Into<Bytes>) -> Result<QueuedJobCounts, Failure> {
+        let consumer: &Bytes = &consumer.into();
+        self.require_queued_jobs().await?;
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            let all = try_join_all(parts.iter().map(|it| it.count_own_jobs(consumer))).await?;
+            let mut counts = QueuedJobCounts::default();
+            for (state, count) in all.concat() {
+                counts.count_in(state, count);
+            }
+            Ok(counts)
+        })
+        .await
+    }
+
+    /// Removes a job from a work stream, or removes a dead letter. After [`JobOutcome::Done`] no
+    /// worker gets it any more. It may have been tried before, and one of several consumers may have
+    /// finished it.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream never had the job; `PreconditionFailed` if it is not a work stream, if
+    /// it has JetStream's options or consumers, or before cluster format 6; otherwise as
+    /// [`Keyspace::put`](crate::Keyspace::put).
+    pub async fn cancel_job(&self, job: QueuedJobId) -> Result<JobOutcome, Failure> {
+        self.change_job(job, QueueOp::Cancel).await
+    }
+
+    /// Ends the delay or the backoff of a job, or retries a dead letter as [`Stream::redrive`] does.
+    /// Pauses, limits and the order of its key still apply. A job that the workers have not reached
+    /// keeps its place in the stream.
+    ///
+    /// # Errors
+    /// As [`Stream::cancel_job`], but it needs no work stream; `Overloaded` if the stream has no room
+    /// for the dead letter.
+    pub async fn run_job_now(&self, job: QueuedJobId) -> Result<JobOutcome, Failure> {
+        self.change_job(job, QueueOp::RunNow).await
+    }
+
+    /// Cancels all jobs that no worker has, and returns their number. Dead letters stay, and so do
+    /// later jobs. It takes several commands, between which workers go on.
+    ///
+    /// # Errors
+    /// As [`Stream::cancel_job`].
+    pub async fn purge_jobs(&self) -> Result<u64, Failure> {
+        self.purge_parts(QueuedJobId::new(None, 0)).await
+    }
+
+    /// As [`Stream::purge_jobs`], for the dead letters of all consumers.
+    ///
+    /// # Errors
+    /// As [`Stream::cancel_job`].
+    pub async fn purge_dead_jobs(&self) -> Result<u64, Failure> {
+        self.purge_parts(QueuedJobId::dead(None, 0)).await
+    }
+
+    async fn publish_one_job(
+        &self,
+        message: &NewMessage,
+        due: Option<Timestamp>,
+    ) -> Result<PublishedJob, Failure> {
+        super::check_message(message)?;
+        self.routed(|record| async move {
+            let partition = record.as_ref().map(|it| spread_over(it.count)(message));
+            let (part, _) = self.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
+            let (stream, messages) = (part.name.clone(), vec![message.clone()]);
+            let op = match due {
+                Some(due) => StreamOp::Queue { stream, op: QueueOp::PublishAt { messages, due } },
+                None => StreamOp::Publish { stream, messages },
+            };
+            match part.command(op).await? {
+                StreamReply::Published(all) if all.len() == 1 => {
+                    Ok(PublishedJob::new(partition, all[0]))
+                }
+                other => Err(unexpected("a publish", &other)),
+            }
+        })
+        .await
+    }
+
+    async fn change_job(
+        &self,
+        job: QueuedJobId,
+        op: fn(QueuedJobId) -> QueueOp,
+    ) -> Result<JobOutcome, Failure> {
+        self.require_queued_jobs().await?;
+        self.routed(|record| async move {
+            let (part, own) = self.locate_job(job, record.as_ref())?;
+            match part.reply_to(StreamOp::Queue { stream: part.name.clone(), op: op(own) }).await? {
+                Reply::Queue(QueueReply::Changed(JobOutcome::Done(mut id))) => {
+                    id.partition = job.partition;
+                    Ok(JobOutcome::Done(id))
+                }
+                Reply::Queue(QueueReply::Changed(too_late)) => Ok(too_late),
+                other => Err(unexpected("a change of a job", &other)),
+            }
+        })
+        .await
+    }
+
+    async fn purge_parts(&self, from: QueuedJobId) -> Result<u64, Failure> {
+        self.require_queued_jobs().await?;
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            let counts = each(join_all(parts.iter().map(|it| it.purge_own(from))).await)?;
+            Ok(counts.iter().sum::<u64>())
+        })
+        .await
+    }
+
+    async fn purge_own(&self, mut from: QueuedJobId) -> Result<u64, Failure> {
+        let mut total = 0;
+        let mut next = Some((0, u64::MAX));
+        while let Some((offset, before)) = next {
+            from.offset = offset;
+            let op = QueueOp::Purge { from, before };
+            match self.reply_to(StreamOp::Queue { stream: self.name.clone(), op }).await {
+                Ok(Reply::Queue(QueueReply::Purged { count, rest })) => {
+                    total += count;
+                    next = rest;
+                }
+                Ok(other) => return Err(unexpected("a purge", &other)),
+                Err(failure) if total == 0 => return Err(failure),
+                Err(failure) => {
+                    let message = format!("{}; {total} jobs were removed", failure.message);
+                    return Err(Failure { message, ..failure.with_happened(Happened::Maybe) });
+                }
+            }
+        }
+        Ok(total)
+    }
+
+    async fn count_own_jobs(
+        &self,
+        consumer: &Bytes,
+    ) -> Result<Vec<(QueuedJobState, u64)>, Failure> {
+        let mut counts = Vec::new();
+        for select in [SelectJobs::Count, SelectJobs::CountDead] {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                let found = self.find_jobs(consumer, from, select).await?;
+                counts.extend(found.counts);
+                next = found.resume;
+            }
+        }
+        Ok(counts)
+    }
+
+    async fn find_jobs(
+        &self,
+        consumer: &Bytes,
+        from: u64,
+        select: SelectJobs,
+    ) -> Result<FoundJobs, Failure> {
+        let query = JobsQuery { consumer: consumer.clone(), from, select };
+        match self.query(StreamQuery::Jobs { stream: self.name.clone(), query }).await? {
+            StreamQueryResponse::Jobs(found) => Ok(found),
+            other => Err(unexpected("a list of jobs", &other)),
+        }
+    }
+
+    /// The partition of a job, or this stream if it has none, and the job's id there.
+    fn locate_job(
+        &self,
+        job: QueuedJobId,
+        record: Option<&Partitions>,
+    ) -> Result<(Self, QueuedJobId), Failure> {
+        let own = job.within_partition(&self.name, record.map_or(0, |it| it.count))?;
+        let part = record.zip(job.partition).map(|(record, at)| self.at(record, at));
+        Ok((part.unwrap_or_else(|| self.clone()), own))
+    }
+
+    /// Older nodes would refuse the calls as malformed.
+    async fn require_queued_jobs(&self) -> Result<(), Failure> {
+        if self.keyspace.inner().map.load().catalog.format().has(Feature::QueuedJobs) {
+            return Ok(());
+        }
+        let catalog = self.keyspace.client().newest_catalog().await?;
+        catalog.format().require_feature(Feature::QueuedJobs)
+    }
+}
+
+pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
+    Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+}

@@ -1,0 +1,125 @@
+//! Sends the stream steps of a transaction to their partitions.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use atoll_api::{StreamReply, StreamStep, TxnResult, TxnStep};
+use atoll_base::{Failure, Feature, KeyspaceId};
+use atoll_client_connection::ids::random;
+use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of};
+use atoll_cluster::txn::Plan;
+
+use crate::rpc::call::Inner;
+use crate::stream::PublishedJob;
+
+/// The partitions of a stream among which a transaction's messages without a key take turns. Each is
+/// a further shard of the transaction.
+const SPREAD_MAX: u64 = 32;
+
+/// For each step of the last attempt, in both branches, the partition to which it publishes.
+#[derive(Default)]
+pub(crate) struct ChosenPartitions(Mutex<Vec<Option<u32>>>);
+
+impl ChosenPartitions {
+    /// The jobs among the results of the steps from `first_step` on.
+    pub(super) fn jobs(&self, first_step: usize, results: &[TxnResult]) -> Vec<PublishedJob> {
+        let partitions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = Vec::new();
+        for (step, result) in (first_step..).zip(results) {
+            if let TxnResult::Stream(StreamReply::Published(all)) = result {
+                let partition = partitions.get(step).copied().flatten();
+                jobs.extend(all.first().map(|it| PublishedJob::new(partition, *it)));
+            }
+        }
+        jobs
+    }
+}
+
+impl Inner {
+    /// The plan with its steps sent to their partitions, and without reasons that the cluster's
+    /// format lacks.
+    pub(super) fn route_stream_steps(
+        &self,
+        plan: &Plan,
+        streams: &PartitionedStreams,
+        chosen: Option<&ChosenPartitions>,
+    ) -> Result<Plan, Failure> {
+        let map = self.map.load();
+        // The shards of a plan with two branches are counted only when one is selected.
+        let fits = |plan: &Plan| {
+            [&plan.then, &plan.otherwise].into_iter().all(|steps| {
+                let then = steps.iter().filter(|(_, it)| it.nested().is_none()).cloned().collect();
+                let branch = Plan { compares: plan.compares.clone(), then, ..Plan::default() };
+                branch.then.is_empty()
+                    || branch.divide(|keyspace, key| map.find_strict(keyspace, key)).is_ok()
+            })
+        };
+        let mut spread = SPREAD_MAX;
+        let (mut routed, partitions) = loop {
+            let (routed, partitions) = to_partitions(plan, streams, spread)?;
+            if spread == 1 || partitions.iter().flatten().count() <= 1 || fits(&routed) {
+                break (routed, partitions);
+            }
+            spread /= 2;
+        };
+        if let Some(chosen) = chosen {
+            *chosen.0.lock().unwrap_or_else(PoisonError::into_inner) = partitions;
+        }
+        for (_, step) in routed.then.iter_mut().chain(&mut routed.otherwise) {
+            self.drop_unsupported_reasons(step);
+        }
+        Ok(routed)
+    }
+
+    /// Removes the reasons of naks at any depth, if the cluster's format has none.
+    pub(super) fn drop_unsupported_reasons(&self, step: &mut TxnStep) {
+        if let TxnStep::Txn(inner) = step {
+            for step in inner.then.iter_mut().chain(&mut inner.otherwise) {
+                self.drop_unsupported_reasons(step);
+            }
+        } else if let TxnStep::Stream(StreamStep::Fail { delivery, pause_ms, .. }) = step
+            && !self.map.load().catalog.format().has(Feature::JobErrors)
+        {
+            let nak = StreamStep::Nak { delivery: delivery.clone(), pause_ms: *pause_ms };
+            *step = TxnStep::Stream(nak);
+        }
+    }
+}
+
+/// Whether the plan publishes to a stream that has no partitions, as far as this client knows.
+pub(super) fn has_unrouted_publish(plan: &Plan, streams: &PartitionedStreams) -> bool {
+    plan.then.iter().chain(&plan.otherwise).any(|(keyspace, step)| {
+        let publish = step.on_stream().filter(|it| it.message().is_some());
+        publish.is_some_and(|it| streams.visible(*keyspace, it.stream()).is_none())
+    })
+}
+
+/// Returns the routed plan, and the partition to which each step publishes.
+fn to_partitions(
+    plan: &Plan,
+    streams: &PartitionedStreams,
+    spread: u64,
+) -> Result<(Plan, Vec<Option<u32>>), Failure> {
+    let mut plan = plan.clone();
+    let first = random() / 2;
+    let mut turns = BTreeMap::<KeyspaceId, u64>::new();
+    let mut partitions = Vec::new();
+    for step in plan.then.iter_mut().chain(&mut plan.otherwise) {
+        let mut partition = None;
+        if let Some(publish) = step.1.on_stream()
+            && let Some(message) = publish.message()
+            && let Some(record) = streams.visible(step.0, publish.stream())
+        {
+            let turn = turns.entry(record.keyspace).or_default();
+            let next = (first + *turn % spread) % u64::from(record.count);
+            let own = partition_of(message, record.count, next);
+            *turn += u64::from(u64::from(own) == next);
+            partition = Some(own);
+        }
+        if let Some(routed) = streams.route(step, partition.map_or(0, u64::from))? {
+            *step = routed;
+        }
+        partitions.push(partition);
+    }
+    Ok((plan, partitions))
+}

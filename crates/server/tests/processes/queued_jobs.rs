@@ -1,0 +1,89 @@
+//! Single jobs of a queue with partitions, through the library.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use atoll_client::{NewMessage, QueuedJobState as State, Retention, StreamOptions, TxnResult};
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1 as pb;
+use pb::txn_step::Step;
+
+use crate::auth::expect;
+use crate::harness::{Cluster, within};
+use crate::upgrade::unpack;
+
+const LONG: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_are_spread_cancelled_and_restored_with_their_errors() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let mails = client.stream("mails");
+    let options = StreamOptions { retention: Retention::Work, ..StreamOptions::default() };
+    mails.create_with_partitions(options, 3).await.unwrap();
+    let due = SystemTime::now() + HOUR;
+    let mut txn = client.keyspace("default").txn();
+    for _ in 0..3 {
+        txn = txn.publish_at("mails", NewMessage::default(), due);
+    }
+    let (_, jobs) = txn.commit_with_jobs().await.unwrap();
+    assert_eq!(BTreeSet::from_iter(jobs.iter().map(|it| it.id.partition)).len(), 3);
+    let first = mails.list_jobs("c", State::Delayed, None, 2).await.unwrap();
+    let second = mails.list_jobs("c", State::Delayed, first.next, 2).await.unwrap();
+    assert_eq!((first.jobs.len(), second.jobs.len(), second.next), (2, 1, None));
+
+    for deleted in [1, 0] {
+        let txn = client.keyspace("default").txn().put("paid", "yes");
+        let done = txn.cancel_job("mails", jobs[0].id).commit().await.unwrap();
+        assert_eq!(done.results[1], TxnResult::Delete { deleted, previous: Vec::new() });
+    }
+    assert!(mails.run_job_now(jobs[1].id).await.unwrap().is_done());
+    let mut worker = mails.consumer("c").start().await.unwrap();
+    let delivery = within("a delivery", LONG, worker.next()).await.unwrap().unwrap();
+    assert_eq!(delivery.job_id(), jobs[1].id);
+    delivery.nak_with_reason(Some(HOUR), "no route").await.unwrap();
+    assert_eq!(mails.count_jobs("c").await.unwrap().of(State::Retrying), 1);
+    drop(worker);
+
+    expect(&cluster, "backup create saved", 0, "").await;
+    expect(&cluster, "backup restore saved --replace", 0, "").await;
+    let client = cluster.client(LONG).await;
+    let mails = client.stream("mails");
+    let waiting = mails.list_jobs("c", State::Waiting, None, 9).await.unwrap();
+    assert_eq!(waiting.jobs[0].last_error.as_deref(), Some("no route"));
+    assert_eq!(mails.purge_jobs().await.unwrap(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_format_5_a_nak_applies_without_its_reason() {
+    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    unpack("format-5-killed", cluster.folder());
+    cluster.start_all();
+    cluster.ready().await;
+    let client = cluster.client(LONG).await;
+    let stream = client.stream("naks");
+    stream.create(StreamOptions::default()).await.unwrap();
+    stream.publish_all(vec![NewMessage::default(); 3]).await.unwrap();
+    let mut worker = stream.consumer("c").from(1).start().await.unwrap();
+    let mut next = async || within("a delivery", LONG, worker.next()).await.unwrap().unwrap();
+    next().await.nak_with_reason(Some(HOUR), "no route").await.unwrap();
+    let job = next().await;
+    let txn = client.keyspace("default").txn().nak_with_reason(&job, Some(HOUR), "no route");
+    txn.commit().await.unwrap();
+
+    let job = next().await;
+    let (offset, token) = (job.id().offset, job.id().token.0);
+    let delivery =
+        Some(pb::StreamAck { offset, token, stream: "naks".into(), consumer: "c".into() });
+    let nak = Step::Nak(pb::StreamNak { delivery, pause_ms: None, reason: "no route".into() });
+    let txn = |step| pb::TxnRequest {
+        then: vec![pb::TxnStep { step: Some(step) }],
+        ..Default::default()
+    };
+    let id =
+        Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1, checksum: None });
+    let mut kv = KvClient::new(crate::grpc_fields::channel(&cluster));
+    kv.txn(pb::TxnRequest { id, ..txn(Step::Txn(txn(nak))) }).await.unwrap();
+    assert_eq!(stream.info().await.unwrap().consumers[0].failures, 3);
+}

@@ -1,0 +1,152 @@
+//! A consumer's open messages as jobs, whether they are in memory or deferred.
+
+use atoll_api::queue_op::SavedError;
+use atoll_api::queued_job::{JOB_ERROR_BYTES_MAX, QueuedJobState as JobState, cut_error};
+use atoll_api::{Retention, Worker};
+use atoll_base::Timestamp;
+use bytes::Bytes;
+
+use super::{Consumer, Open, State};
+use crate::error::MachineError;
+use crate::lock::Step;
+use crate::stream::LOOKED_AT_MAX;
+use crate::stream::consumers::backlog::Deferred;
+use crate::stream::records::lookup::Lookup;
+
+/// An open message without its content.
+pub(crate) struct OpenJob {
+    pub(crate) offset: u64,
+    pub(crate) state: JobState,
+    pub(crate) failures: u64,
+    pub(crate) due: Option<Timestamp>,
+    pub(crate) error: Option<String>,
+}
+
+impl Open {
+    fn job_state(&self) -> JobState {
+        match self.state {
+            State::Ready => JobState::Waiting,
+            State::Held { .. } | State::Sent { .. } => JobState::InProgress,
+            State::Delayed { .. } if self.failures == 0 && !self.is_suspect => JobState::Delayed,
+            State::Delayed { .. } | State::Retrying { .. } | State::Spent => JobState::Retrying,
+        }
+    }
+}
+
+impl Consumer {
+    /// The worker that has a message.
+    pub(crate) fn holder(&self, offset: u64) -> Option<Worker> {
+        let State::Held { place, .. } = self.open.get(&offset)?.state else { return None };
+        Some(self.members.get(&place)?.worker)
+    }
+
+    /// What its errors count against a quota. Those in memory count with the largest size.
+    pub(crate) fn error_bytes(&self) -> u64 {
+        self.backlog.error_bytes + (self.errors.len() * JOB_ERROR_BYTES_MAX) as u64
+    }
+
+    /// Replaces the last error of a message in memory. An empty text removes it.
+    pub(crate) fn note_error(&mut self, offset: u64, text: &str) {
+        self.errors.remove(&offset);
+        if !text.is_empty() && self.open.contains_key(&offset) {
+            self.errors.insert(offset, cut_error(text).to_owned());
+        }
+        self.note_changed(offset);
+    }
+
+    /// Gives a restored message its error, and defers it so that the text takes no memory.
+    pub(crate) fn load_error(
+        &mut self,
+        name: &Bytes,
+        SavedError { offset, text }: SavedError,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        if self.open.contains_key(&offset) {
+            self.note_error(offset, &text);
+            // With this retention it takes its turn by its offset, as all restored messages do.
+            self.defer_retry(name, offset, 0, Retention::Limits, step);
+        } else if let Some(message) = self.backlog.remove(name, offset, step)? {
+            let error = Some(cut_error(&text).to_owned());
+            self.backlog.insert(name, &Deferred { error, ..message }, step);
+        }
+        Ok(())
+    }
+
+    /// Makes an open message ready, ahead of those at the cursor. Returns false if there is none, or
+    /// if a worker has it. A message without tries left gets one more.
+    pub(crate) fn end_wait(
+        &mut self,
+        name: &Bytes,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<bool, MachineError> {
+        if self.open.contains_key(&offset) && self.holder(offset).is_none() {
+            self.set(offset, State::Ready);
+            return Ok(true);
+        }
+        let Some(message) = self.backlog.remove(name, offset, step)? else { return Ok(false) };
+        self.backlog.insert(name, &Deferred { wait: None, was_due: None, ..message }, step);
+        Ok(true)
+    }
+
+    pub(crate) fn open_counts(&self) -> [(JobState, u64); 4] {
+        atoll_base::work::add(self.open.len());
+        let (not_due, retrying) = (self.backlog.delayed(), self.backlog.retrying());
+        let deferred = [
+            (JobState::Waiting, self.backlog.count().saturating_sub(not_due)),
+            (JobState::Delayed, not_due.saturating_sub(retrying)),
+            (JobState::InProgress, 0),
+            (JobState::Retrying, retrying),
+        ];
+        deferred.map(|(state, count)| {
+            (state, count + self.open.values().filter(|it| it.job_state() == state).count() as u64)
+        })
+    }
+
+    /// A bounded number of open messages from an offset on, and the offset of the next one. Without
+    /// `backlog`, only those in memory.
+    pub(crate) fn open_jobs(
+        &self,
+        backlog: Option<Lookup<'_>>,
+        from: u64,
+    ) -> Result<(Vec<OpenJob>, Option<u64>), MachineError> {
+        let mut all = Vec::new();
+        for (&offset, open) in self.open.range(from..).take(LOOKED_AT_MAX + 1) {
+            let due = if let State::Delayed { due, .. } = open.state { Some(due) } else { None };
+            let error = self.errors.get(&offset).cloned();
+            all.push(OpenJob {
+                offset,
+                state: open.job_state(),
+                failures: open.failures,
+                due,
+                error,
+            });
+        }
+        let deferred = backlog.into_iter().flat_map(|lookup| self.backlog.messages(lookup, from));
+        for message in deferred.take(LOOKED_AT_MAX + 1) {
+            let message = message?;
+            let state = match message.wait {
+                None => JobState::Waiting,
+                Some(_) if message.is_retrying() => JobState::Retrying,
+                Some(_) => JobState::Delayed,
+            };
+            let Deferred { offset, failures, wait, error, .. } = message;
+            all.push(OpenJob { offset, state, failures, due: wait.map(|it| it.due()), error });
+        }
+        all.sort_by_key(|it| it.offset);
+        let next = all.get(LOOKED_AT_MAX).map(|it| it.offset);
+        all.truncate(LOOKED_AT_MAX);
+        Ok((all, next))
+    }
+
+    /// The errors among [`Consumer::open_jobs`].
+    pub(crate) fn saved_errors(
+        &self,
+        lookup: Lookup<'_>,
+        from: u64,
+    ) -> Result<(Vec<SavedError>, Option<u64>), MachineError> {
+        let (all, next) = self.open_jobs(Some(lookup), from)?;
+        let saved = |it: OpenJob| it.error.map(|text| SavedError { offset: it.offset, text });
+        Ok((all.into_iter().filter_map(saved).collect(), next))
+    }
+}

@@ -1,0 +1,4 @@
+//! Shows and changes single jobs of a queue. Since format 6.
+
+pub(super) mod commands;
+pub(super) mod read;

@@ -1,0 +1,182 @@
+//! Single jobs are listed, cancelled and run at once, wherever they wait.
+
+use atoll_api::queue_op::{FoundJobs, JobsQuery, QueueOp, QueueReply, SelectJobs};
+use atoll_api::queued_job::{JobOutcome, QueuedJob, QueuedJobId, QueuedJobState as State};
+use atoll_api::{
+    Decision, IntentOp, IntentReply, PartKey, StreamStep, TxnId, TxnOp, TxnResult, TxnStep,
+};
+use atoll_base::{ClientId, KeyspaceId, Sequence};
+use atoll_state_machine::stream::Now;
+
+use super::*;
+
+fn job(offset: u64) -> QueuedJobId {
+    QueuedJobId::new(None, offset)
+}
+
+impl Shard {
+    fn on_jobs(&mut self, op: QueueOp) -> QueueReply {
+        match self.entry(&[Op::Stream(StreamOp::Queue { stream: JOBS, op })]).remove(0) {
+            Reply::Queue(reply) => reply,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn change(&mut self, op: QueueOp) -> JobOutcome {
+        let QueueReply::Changed(outcome) = self.on_jobs(op) else { panic!("it is a purge") };
+        outcome
+    }
+
+    fn pages(&self, select: SelectJobs) -> Vec<FoundJobs> {
+        let Replica { state_machine, engine, .. } = &self.restarted;
+        let now = Now { earliest: Timestamp(self.now), latest: Timestamp(self.now) };
+        let read = |from| {
+            let query = JobsQuery { consumer: "a".into(), from, select };
+            state_machine.queued_jobs(engine, &JOBS, &query, now, &mut 0).unwrap()
+        };
+        std::iter::successors(Some(read(0)), |page| page.resume.map(read)).collect()
+    }
+
+    /// Also checks their count.
+    fn jobs(&self, state: State) -> Vec<QueuedJob> {
+        let pages = self.pages(SelectJobs::List(state, 700));
+        let jobs = Vec::from_iter(pages.into_iter().flat_map(|it| it.jobs));
+        let pages = [SelectJobs::Count, SelectJobs::CountDead].map(|it| self.pages(it)).concat();
+        let counts = pages.into_iter().flat_map(|it| it.counts).filter(|it| it.0 == state);
+        assert_eq!(counts.map(|it| it.1).sum::<u64>(), jobs.len() as u64);
+        jobs
+    }
+
+    fn offsets_in(&self, state: State) -> Vec<u64> {
+        self.jobs(state).iter().map(|it| it.id.offset).collect()
+    }
+}
+
+#[test]
+fn jobs_are_changed_before_and_after_a_consumer_has_reached_them() {
+    for joins_first in [false, true] {
+        let mut shard = Shard::of_format_6(Retention::Work);
+        if joins_first {
+            shard.join("a", 9);
+        }
+        let messages = vec![NewMessage::default(); 5];
+        let op = QueueOp::PublishAt { messages, due: Timestamp(START + DAY) };
+        shard.run(StreamOp::Queue { stream: JOBS, op }).unwrap();
+        for offset in [3, 1, 5] {
+            assert!(shard.change(QueueOp::Cancel(job(offset))).is_done());
+        }
+        assert!(shard.change(QueueOp::RunNow(job(4))).is_done());
+        let (described, _) = shard.restarted.state_machine.describe(&JOBS).unwrap();
+        assert_eq!(described.edits, 1, "an incremental backup must copy the job again");
+        assert_eq!(shard.offsets_in(State::Delayed), [2]);
+        assert_eq!(shard.jobs(State::Delayed)[0].due_at_ms, Some(START + DAY));
+        shard.join("a", 9);
+        assert_eq!(shard.jobs(State::InProgress)[0].worker, Some(WORKER.lease));
+        assert_eq!(shard.change(QueueOp::Cancel(job(4))), JobOutcome::InProgress);
+        assert_eq!(shard.change(QueueOp::Cancel(job(3))), JobOutcome::Gone);
+        assert_eq!(shard.held_at(START + DAY), [4, 2]);
+    }
+}
+
+#[test]
+fn cancel_frees_the_key_of_its_job() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join("by key", 9);
+    shard.publish("k", DAY, 1).unwrap();
+    shard.publish("k", 0, 3).unwrap();
+    shard.change(QueueOp::Cancel(job(2)));
+    shard.change(QueueOp::Cancel(job(1)));
+    assert_eq!(shard.held("by key"), [3]);
+}
+
+#[test]
+fn cancel_needs_a_work_stream_and_a_published_job() {
+    let mut shard = Shard::of_format_6(Retention::Limits);
+    let cancel = StreamOp::Queue { stream: JOBS, op: QueueOp::Cancel(job(1)) };
+    assert_eq!(shard.run(cancel.clone()), Err(Code::NotFound));
+    shard.publish("", 0, 1).unwrap();
+    assert_eq!(shard.run(cancel), Err(Code::PreconditionFailed));
+}
+
+#[test]
+fn last_error_follows_a_job_to_its_dead_letter() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join_with_tries("a", 9, 2);
+    shard.publish("", 0, 1).unwrap();
+    shard.settle_all("a", |delivery| StreamOp::Fail {
+        delivery,
+        pause_ms: None,
+        reason: "€".repeat(400),
+    });
+    assert_eq!(shard.jobs(State::Retrying)[0].last_error, Some("€".repeat(341)));
+    assert_eq!(shard.restarted.state_machine.backlog_bytes(), 132 + 1023);
+    shard.change(QueueOp::RunNow(job(1)));
+    assert_eq!(shard.restarted.state_machine.backlog_bytes(), 1024);
+    assert_eq!(shard.jobs(State::InProgress)[0].last_error, Some("€".repeat(341)));
+    shard.settle_all("a", |delivery| StreamOp::EndHold { delivery, term: Term(1) });
+    let dead = shard.jobs(State::Dead).remove(0);
+    assert!(dead.failures == 2 && dead.last_error.unwrap().contains("in time"));
+
+    assert_eq!(shard.change(QueueOp::RunNow(dead.id)), JobOutcome::Done(job(2)));
+    assert_eq!(shard.change(QueueOp::RunNow(dead.id)), JobOutcome::Gone);
+    shard.entry(&[Op::Lease(LeaseOp::Revoke { id: WORKER.lease })]);
+    assert!(shard.jobs(State::Retrying).remove(0).last_error.unwrap().contains("session"));
+}
+
+#[test]
+fn long_queue_is_listed_and_purged_in_parts() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join("a", 1);
+    for delay_ms in [DAY, DAY, 0, DAY] {
+        shard.publish("", delay_ms, 600).unwrap();
+    }
+    assert_eq!(shard.offsets_in(State::Waiting), Vec::from_iter(1202..=1800));
+    assert_eq!(shard.offsets_in(State::Delayed), Vec::from_iter((1..=1200).chain(1801..=2400)));
+    let mut next = Some((0, 2400));
+    while let Some((from, before)) = next {
+        let reply = shard.on_jobs(QueueOp::Purge { from: job(from), before });
+        let QueueReply::Purged { count: ..=1000, rest } = reply else { panic!("{reply:?}") };
+        next = rest;
+    }
+    assert_eq!((shard.held("a"), shard.status().messages), (vec![1201], 2));
+}
+
+#[test]
+fn prepared_cancel_keeps_only_its_job_from_the_workers() {
+    for (decision, held) in [(Decision::Abort, vec![1, 3, 2]), (Decision::Commit, vec![1, 3])] {
+        let mut shard = Shard::of_format_6(Retention::Work);
+        shard.join("a", 9);
+        shard.publish("", 0, 1).unwrap();
+        shard.publish("", 1000, 2).unwrap();
+        let cancel =
+            |offset| TxnStep::Stream(StreamStep::Cancel { stream: JOBS, job: job(offset) });
+        let part = TxnOp { then: vec![cancel(1), cancel(2)], ..TxnOp::default() };
+        let txn = TxnId { client: ClientId(1), sequence: Sequence(1) };
+        let anchor = PartKey { keyspace: KeyspaceId(9), key: "z".into() };
+        let prepare = IntentOp::Prepare { txn, key: JOBS, anchor, part, guards: Vec::new() };
+        let reply = shard.entry(&[Op::Intent(prepare)]).remove(0);
+        let Reply::Intent(IntentReply::Prepared { results, .. }) = &reply else {
+            panic!("{reply:?}")
+        };
+        assert_eq!(*results, [0, 1].map(|deleted| TxnResult::Delete { deleted, previous: vec![] }));
+        assert_eq!(shard.held_at(START + 1000), [1, 3]);
+        shard.entry(&[Op::Intent(IntentOp::Resolve { txn, key: JOBS, decision, time: None })]);
+        assert_eq!(shard.held("a"), held);
+    }
+}
+
+#[test]
+fn delayed_jobs_without_a_worker_are_no_work_until_one_is_due() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.publish("", DAY, 1).unwrap();
+    shard.publish("", 1000, 1).unwrap();
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    assert_eq!(state_machine.pending_work(&JOBS, Timestamp(START))[0].unopened_from, Some(1));
+    let search = |now, bytes_max| {
+        let search = state_machine.find_due(engine, &JOBS, 1, Timestamp(now), bytes_max);
+        (search.is_found, search.resume)
+    };
+    assert_eq!(search(START, u64::MAX), (false, 0));
+    assert_eq!(search(START + 1000, 0), (false, 2));
+    assert_eq!(search(START + 1000, u64::MAX), (true, 2));
+}
