@@ -15,6 +15,7 @@ const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
 const BACKLOGS_SEED: u64 = 0x51ee_b11f_0000_0049;
+const CANCELS_SEED: u64 = 0x51ee_b11f_0000_ca9c;
 const CONTROLS_SEED: u64 = 0x51ee_b11f_0000_004a;
 const CATCH_UP_SEED: u64 = 0x51ee_b11f_0000_004b;
 const TIME_USER_SEED: u64 = 0x51ee_b11f_0000_0c10;
@@ -60,6 +61,8 @@ pub(crate) struct Mix {
     pub(crate) log_budget: usize,
     /// Set if a stream has a schedule and a consumer with limits.
     pub(crate) controls_seed: Option<u64>,
+    /// Set if the publishers of a work stream cancel jobs.
+    pub(crate) cancels_seed: Option<u64>,
     /// Set if a client checks TTLs, delays and reads of the past against the true time.
     pub(crate) time_user_seed: Option<u64>,
     /// The longest pause of the operator.
@@ -134,6 +137,7 @@ impl Mix {
         shape.has_pulls = shape::has_pulls(seed);
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
         self.has_backlogs = wants_backlogs(options);
+        self.cancels_seed = wants_cancels(options).then_some(seed ^ CANCELS_SEED);
         self.controls_seed = wants_controls(options).then_some(seed ^ CONTROLS_SEED);
         self.time_user_seed = wants_time_user(options).then_some(seed ^ TIME_USER_SEED);
         if self.has_half_failures {
@@ -192,6 +196,14 @@ impl Mix {
         let mut faults = schedules.concat();
         faults.sort_by_key(|planned| planned.from);
         Schedule { faults }
+    }
+}
+
+/// In a seventh of the runs without a script, and in all that must catch their bug.
+fn wants_cancels(options: &Options) -> bool {
+    match options.injected_bug {
+        None => options.shell_bug.is_none() && options.script.is_none() && options.seed % 7 == 5,
+        Some(bug) => matches!(bug, InjectedBug::CancelledJobKept),
     }
 }
 

@@ -37,6 +37,8 @@ pub struct Seen {
     pub received: BTreeSet<(u64, u64)>,
     /// Acknowledgements: offset and token.
     pub acknowledged: Vec<(u64, u64, Outcome<()>)>,
+    /// Cancels, by offset. One that came too late counts as refused.
+    pub cancels: Vec<(u64, Outcome<()>)>,
     /// The messages of the dead-letter stream, by their offsets in the stream.
     pub dead: Vec<u64>,
     /// All messages of the stream, from offset 1 on, when everything was over.
@@ -51,6 +53,25 @@ impl Seen {
     pub fn check(&self) -> Result<(), Violation> {
         self.check_messages()?;
         self.check_deliveries()
+    }
+
+    /// Checks a work stream that has become empty: each job has ended once, by an acknowledgement, as a
+    /// dead letter or by a cancel. A job that was delivered after its cancel would have ended twice.
+    ///
+    /// # Errors
+    /// The first job that is lost or has ended twice.
+    pub fn check_cancels(&self) -> Result<(), Violation> {
+        let acks = self.acknowledged.iter().map(|(offset, _, outcome)| (*offset, *outcome));
+        let dead = self.dead.iter().map(|offset| (*offset, Outcome::Done(())));
+        let ends = Vec::from_iter(acks.chain(dead).chain(self.cancels.iter().copied()));
+        for (_, outcome) in &self.published {
+            let Outcome::Done(offset) = *outcome else { continue };
+            let count = ends.iter().filter(|it| **it == (offset, Outcome::Done(()))).count();
+            if count > 1 || (count == 0 && !ends.contains(&(offset, Outcome::Unknown))) {
+                return wrong(format!("job {offset} has ended {count} times (STREAM-18)"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that no message has failed more often than programs got it.
@@ -213,6 +234,14 @@ mod tests {
             stream: vec![10, 20, 40],
             ..Seen::default()
         }
+    }
+
+    #[test]
+    fn job_that_is_lost_or_outlives_its_cancel_is_found() {
+        let cancelled = Seen { cancels: vec![(3, Outcome::Done(()))], ..seen() };
+        assert!(cancelled.check_cancels().is_err());
+        assert_eq!(Seen { dead: vec![], ..cancelled }.check_cancels(), Ok(()));
+        assert!(Seen { dead: vec![], ..seen() }.check_cancels().is_err());
     }
 
     #[test]

@@ -6,10 +6,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::queue_op::{QueueOp, QueueReply};
+use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
     Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker, WorkerReport,
-    WorkerState, dead_letters_of,
+    Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker,
+    WorkerReport, WorkerState, dead_letters_of,
 };
 use atoll_base::{ClientId, Code, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
@@ -51,6 +53,7 @@ pub(crate) enum Job {
     Join,
     Take,
     Ack(usize),
+    Cancel(usize),
     Report(WorkerState),
     /// A failure, or a worker that leaves: nothing depends on the answer.
     Other,
@@ -93,6 +96,8 @@ pub(crate) struct StreamUsers {
     all_report: bool,
     /// Each ack and nak is the step of a transaction, whose client sends nothing else.
     has_one_shots: bool,
+    /// It is a work stream, whose publishers also delay jobs, cancel them and run them at once.
+    has_cancels: bool,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     is_read: bool,
@@ -118,6 +123,7 @@ impl StreamUsers {
             attempts: Vec::new(),
             repeats: [None; PUBLISHERS],
             created: 0,
+            has_cancels: false,
             members: (0..slots).map(|_| Member::default()).collect(),
             is_settled: false,
             is_read: false,
@@ -125,12 +131,16 @@ impl StreamUsers {
         }
     }
 
+    pub(crate) fn with_cancels(number: u32, shard: ShardId, rng: Rng) -> Self {
+        Self { has_cancels: true, ..Self::new(number, &[shard], None, rng) }
+    }
+
     fn stream_command(op: StreamOp) -> RequestBody {
         command(Op::Stream(op))
     }
 
     fn stream(&self, at: usize) -> Bytes {
-        encode_key(self.shards[at], KeyNumber(LISTED))
+        encode_key(self.shards[at], KeyNumber(if self.has_cancels { LISTED + 3 } else { LISTED }))
     }
 
     fn begin(
@@ -159,12 +169,17 @@ impl StreamUsers {
             return;
         }
         if at < count {
-            let (stream, options) = (self.stream(at), StreamOptions::default());
+            let retention = if self.has_cancels { Retention::Work } else { Retention::Limits };
+            let (stream, options) =
+                (self.stream(at), StreamOptions { retention, ..StreamOptions::default() });
             let body = Self::stream_command(StreamOp::Create { stream, options });
             return self.begin(slot, (at, Job::Create), body, ctx);
         }
         let published: usize = self.seen.iter().map(|it| it.published.len()).sum();
         let publishes = !ctx.record.is_closing && published < MESSAGES_MAX;
+        if self.has_cancels && publishes && slot < PUBLISHERS && self.rng.chance(1, 2) {
+            return self.change_job(slot, ctx);
+        }
         match slot {
             0 if ctx.record.is_closing => self.look(ctx),
             0..PUBLISHERS if publishes && count > 1 => self.attempt(slot, ctx),
@@ -181,10 +196,27 @@ impl StreamUsers {
             numbers.push(self.seen[0].published.len());
             self.seen[0].published.push((value, Outcome::Unknown));
             let body = Bytes::copy_from_slice(&value.to_be_bytes());
-            messages.push(NewMessage { body, ..NewMessage::default() });
+            let delay_ms = if self.has_cancels { 400 * self.rng.below(2) } else { 0 };
+            messages.push(NewMessage { body, delay_ms, ..NewMessage::default() });
         }
         let body = Self::stream_command(StreamOp::Publish { stream: self.stream(0), messages });
         self.begin(slot, (0, Job::Publish(numbers)), body, ctx);
+    }
+
+    /// Cancels one of the last jobs, or runs it now.
+    fn change_job(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let seen = &mut self.seen[0];
+        let recent = seen.published.iter().rev().nth(self.rng.below(8) as usize);
+        let Some(&(_, Outcome::Done(offset))) = recent else { return self.publish(slot, ctx) };
+        let id = QueuedJobId::new(None, offset);
+        let (job, op) = if self.rng.chance(1, 4) {
+            (Job::Other, QueueOp::RunNow(id))
+        } else {
+            seen.cancels.push((offset, Outcome::Unknown));
+            (Job::Cancel(seen.cancels.len() - 1), QueueOp::Cancel(id))
+        };
+        let body = Self::stream_command(StreamOp::Queue { stream: self.stream(0), op });
+        self.begin(slot, (0, job), body, ctx);
     }
 
     /// Publishes one message to its partition. No two publishers share a key.
@@ -372,13 +404,18 @@ impl StreamUsers {
                     (member.reserved, member.must_reserve) = (token, false);
                 }
             }
+            (Job::Cancel(number), ResponseBody::Command(Reply::Queue(QueueReply::Changed(it)))) => {
+                self.seen[at].cancels[number].1 =
+                    if it.is_done() { Outcome::Done(()) } else { Outcome::Refused };
+            }
             (Job::Ack(number), _) => self.seen[at].acknowledged[number].2 = Outcome::Done(()),
             (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
-                ctx.record.time.is_awaited |= status.info.consumers.iter().any(|it| it.paused > 0);
+                ctx.record.time.is_awaited |=
+                    status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {
-                    let open = consumer.held + consumer.paused + consumer.spent;
+                    let open = consumer.held + consumer.paused + consumer.spent + consumer.delayed;
                     consumer.waiting + open == 0
                 });
             }
@@ -390,7 +427,10 @@ impl StreamUsers {
                 self.seen[at].dead = page.messages.iter().map(origin_of).collect();
                 (self.done, self.is_settled, self.is_read) = (at + 1, false, false);
                 if self.done == self.shards.len() {
-                    ctx.record.note(check_partitions(&self.seen, &self.attempts));
+                    ctx.record.note(match self.has_cancels {
+                        true => self.seen[0].check_cancels(),
+                        false => check_partitions(&self.seen, &self.attempts),
+                    });
                     // Allowed by docs/versions.md: "messages that wait in its buffer also count as failed"
                     if self.all_report {
                         ctx.record.note(self.seen.iter().try_for_each(Seen::check_failures));
@@ -413,6 +453,7 @@ impl StreamUsers {
             Job::Attempt(number, _) if refused => {
                 self.seen[at].published[number].1 = Outcome::Refused
             }
+            Job::Cancel(number) if refused => self.seen[at].cancels[number].1 = Outcome::Refused,
             Job::Ack(number) if refused => self.seen[at].acknowledged[number].2 = Outcome::Refused,
             // An idle worker has taken the message. The library skips it only after these codes too.
             Job::Report(WorkerState::Reserving(_)) if is_gone => {

@@ -121,6 +121,11 @@ impl Agents {
         {
             others.push(Box::new(TimeUser::new(number(), *shard, rng)));
         }
+        if let Some(mut rng) = shell.mix.cancels_seed.map(Rng::new)
+            && let Some(shard) = rng.pick(shards)
+        {
+            others.push(Box::new(StreamUsers::with_cancels(number(), *shard, rng)));
+        }
         let prober = Some(Prober::new(number()));
         Self { clients, closers, watchers, trader, leaderless_user, load: None, others, prober }
     }

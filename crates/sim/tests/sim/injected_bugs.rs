@@ -268,6 +268,11 @@ fn exceeded_limits_of_a_consumer_are_caught() {
 }
 
 #[test]
+fn cancelled_job_that_is_delivered_is_caught() {
+    is_caught(InjectedBug::CancelledJobKept, &["streams"]);
+}
+
+#[test]
 fn dead_worker_that_stops_a_queue_is_caught() {
     is_caught(InjectedBug::DeadWorkerKeepsRate, &["limits: the pace"]);
 }
