@@ -8,7 +8,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
-use crate::control_op::SavedControl;
+use crate::control_op::{SavedControl, SavedSchedule};
 use crate::load_op::LoadData;
 use crate::pull_op::Extras;
 use crate::pull_query::PullInfo;
@@ -43,9 +43,14 @@ pub enum PullLoad {
     Control(SavedControl),
     /// After all its offsets: a consumer, and the last errors of some of its jobs. Since format 6.
     Errors(Bytes, Vec<SavedError>),
+    /// Schedules that format 5 can't hold. Since format 6.
+    Schedules(Vec<SavedSchedule>),
 }
 
 impl PullLoad {
+    /// The first byte of [`PullLoad::Schedules`].
+    pub const SCHEDULES: u8 = 14;
+
     /// The load data that carries it.
     #[must_use]
     pub fn to_data(&self, stream: &Bytes) -> LoadData {
@@ -55,6 +60,7 @@ impl PullLoad {
             Self::Consumer(info) => info.encode(w.u8(2)),
             Self::Errors(consumer, errors) => _ = w.u8(6).bytes(consumer).field(errors),
             Self::End => _ = w.u8(3),
+            Self::Schedules(all) => _ = w.u8(Self::SCHEDULES).field(all),
             Self::Control(control) => control.encode(w.u8(5)),
             Self::Unacknowledged { consumer, offsets, cursor } => {
                 w.u8(4).bytes(consumer).varint(*cursor);
@@ -89,6 +95,7 @@ impl PullLoad {
             Self::Unacknowledged { .. } => Some(Feature::LargeConsumerRestores),
             Self::Errors(..) => Some(Feature::JobErrors),
             Self::Control(_) => Some(Feature::StreamControls),
+            Self::Schedules(_) => Some(Feature::StoredSchedules),
             Self::Extras(extras) => extras.extension(),
             Self::Consumer(_) | Self::End => None,
         }
@@ -106,6 +113,7 @@ impl PullLoad {
             }),
             5 => SavedControl::decode(r).map(Self::Control),
             6 => Ok(Self::Errors(r.bytes("consumer name")?, r.field("errors")?)),
+            Self::SCHEDULES => r.field("schedules").map(Self::Schedules),
             other => Err(unknown("pull load", other)),
         }
     }

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use atoll_base::codec;
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
@@ -14,7 +15,10 @@ pub const SCHEDULE_HEADER: &str = "atoll-schedule";
 /// The header with the time for which a scheduled message was due, as [`Occurrence::time`].
 pub const DUE_HEADER: &str = "atoll-due";
 
-/// Bytes of a schedule's message. Every replica keeps it in memory.
+/// The [`Schedule::cost`] of the schedules in one response. Before format 6, a stream has no more.
+pub const LISTED_BYTES_MAX: u64 = 2 << 20;
+
+/// Bytes of a schedule's message.
 const MESSAGE_BYTES_MAX: u64 = 16 << 10;
 /// Bytes of a cron expression, and of the name of a time zone.
 const TEXT_BYTES_MAX: usize = 256;
@@ -93,7 +97,7 @@ pub struct ScheduleStatus {
     pub name: Bytes,
     /// What was set.
     pub schedule: Schedule,
-    /// Its next three occurrences.
+    /// Its next three occurrences; none while it is paused.
     pub next: Vec<Occurrence>,
     /// The occurrence that it has published last.
     pub last: Option<Occurrence>,
@@ -103,6 +107,8 @@ pub struct ScheduleStatus {
     pub skipped: u64,
     /// Why it can't publish now, such as a full stream.
     pub problem: Option<String>,
+    /// Whether it is paused.
+    pub is_paused: bool,
 }
 
 impl Schedule {
@@ -267,7 +273,27 @@ impl ScheduleStatus {
             published: 0,
             skipped: 0,
             problem: None,
+            is_paused: false,
         }
+    }
+
+    /// Appends the fields of format 5. Released clients accept no others.
+    fn encode(&self, w: &mut Writer) {
+        w.field(&self.name).field(&self.schedule).field(&self.next).field(&self.last);
+        w.varint(self.published).varint(self.skipped).field(&self.problem);
+    }
+
+    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            name: r.field("name of a schedule")?,
+            schedule: r.field("schedule")?,
+            next: r.field("next occurrences")?,
+            last: r.field("last occurrence")?,
+            published: r.field("published")?,
+            skipped: r.field("skipped")?,
+            problem: r.field("problem")?,
+            is_paused: false,
+        })
     }
 }
 
@@ -276,4 +302,4 @@ codec! { enum Missed { 0 => One, 1 => All, 2 => Skip } }
 codec! { enum Overlap { 0 => Allow, 1 => Skip } }
 codec! { struct Schedule { timing, missed, overlap, grace_ms, message } }
 codec! { struct Occurrence { due_ms, time } }
-codec! { struct ScheduleStatus { name, schedule, next, last, published, skipped, problem } }
+codec!(handwritten ScheduleStatus);

@@ -9,7 +9,7 @@ use atoll_base::codec;
 use atoll_base::{LogIndex, NodeId};
 use bytes::Bytes;
 
-use crate::control_op::SavedControl;
+use crate::control_op::{SavedControl, SavedSchedule};
 use crate::pull_query::{Described, PullInfo};
 use crate::query::KeyRange;
 use crate::queue_op::SavedError;
@@ -87,10 +87,22 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
-    /// All controls of a stream, in one page. Since format 5.
+    /// All controls of a stream, in one page. Refused if format 5 can't hold them. Since format 5.
     Controls {
         /// The stream.
         stream: Bytes,
+    },
+    /// As `Controls`, but without those that `Schedules` lists. Since format 6.
+    ControlsInMemory {
+        /// The stream.
+        stream: Bytes,
+    },
+    /// The schedules of a stream that are in the engine only, by name. Since format 6.
+    Schedules {
+        /// The stream.
+        stream: Bytes,
+        /// The last name of the previous page; empty for the first one.
+        after: Bytes,
     },
     /// The messages of a stream.
     Messages {
@@ -132,6 +144,8 @@ pub enum ViewResponse {
     Errors(Vec<SavedError>, Option<u64>),
     /// Controls.
     Controls(Vec<SavedControl>),
+    /// Schedules.
+    Schedules(Vec<SavedSchedule>),
     /// The response to `Renew` and `Close`.
     Done,
 }
@@ -162,6 +176,7 @@ impl ViewResponse {
                 all.iter().map(|it| (it.name.len() + it.record.len()) as u64).sum()
             }
             Self::Errors(all, _) => all.iter().map(|it| OFFSET_COST + it.text.len() as u64).sum(),
+            Self::Schedules(all) => all.iter().map(SavedSchedule::cost).sum(),
             Self::Opened(_) | Self::Done => 0,
         }
     }
@@ -177,6 +192,8 @@ codec! { enum ViewQuery {
     5 => Deferred { stream, consumer, from },
     6 => Controls { stream },
     7 => Errors { stream, consumer, from },
+    15 => ControlsInMemory { stream },
+    16 => Schedules { stream, after },
 } }
 codec! { struct OpenedView { node, applied, changed_at, has_streams } }
 codec! { struct ConsumerInfo {
@@ -192,6 +209,7 @@ codec! { enum ViewResponse {
     6 => Offsets(all),
     7 => Controls(all),
     8 => Errors(all, next),
+    16 => Schedules(all),
 } }
 
 #[cfg(test)]

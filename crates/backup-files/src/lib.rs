@@ -14,6 +14,7 @@ pub mod merge;
 pub mod names;
 mod packing;
 pub mod saved_stream;
+pub mod schedule_file;
 pub mod series;
 #[cfg(test)]
 mod tests;

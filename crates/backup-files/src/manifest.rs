@@ -30,6 +30,8 @@ pub const PULL_FILES: &str = "pull-";
 pub const CONTROL_FILES: &str = "controls-";
 /// The start of the names of the files with the last errors of queued jobs.
 pub const ERROR_FILES: &str = "errors-";
+/// The start of the names of the files with schedules that need cluster format 6.
+pub const SCHEDULE_FILES: &str = "schedules-";
 /// The manifest of a complete backup.
 pub const COMPLETE: &str = "backup.json";
 /// The manifest of a backup that is being written.
@@ -518,7 +520,12 @@ impl Manifest {
 
     /// Whether it holds schedules, or pauses or limits of consumers.
     pub fn has_controls(&self) -> bool {
-        self.files().any(|file| file.name.starts_with(CONTROL_FILES))
+        self.files().any(|file| file.name.starts_with(CONTROL_FILES)) || self.has_stored_schedules()
+    }
+
+    /// Whether it holds schedules that need cluster format 6.
+    pub fn has_stored_schedules(&self) -> bool {
+        self.files().any(|file| file.name.starts_with(SCHEDULE_FILES))
     }
 
     /// Whether the backup has a partitioned stream.

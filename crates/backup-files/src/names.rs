@@ -1,6 +1,6 @@
 //! The names of a backup's data files.
 
-use super::manifest::{CONTROL_FILES, ERROR_FILES, PULL_FILES};
+use super::manifest::{CONTROL_FILES, ERROR_FILES, PULL_FILES, SCHEDULE_FILES};
 
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
@@ -13,7 +13,7 @@ pub const COUNTERS: &str = "counters-";
 /// The prefix of the files with its sets.
 pub const SETS: &str = "sets-";
 
-const DATA_FILES: [&str; 11] = [
+const DATA_FILES: [&str; 12] = [
     "shard-",
     "streams-",
     "messages-",
@@ -21,6 +21,7 @@ const DATA_FILES: [&str; 11] = [
     PULL_FILES,
     CONTROL_FILES,
     ERROR_FILES,
+    SCHEDULE_FILES,
     USERS,
     VALUES,
     COUNTERS,

@@ -33,6 +33,8 @@ pub struct SavedStream {
     pub controls: Vec<SavedControl>,
     /// The last errors of jobs, in pages with the name of their consumer.
     pub errors: Vec<(Bytes, Vec<SavedError>)>,
+    /// The file with the schedules that are not among `controls`.
+    pub schedules: Option<DataFile>,
 }
 
 impl SavedStream {
@@ -54,6 +56,7 @@ impl SavedStream {
             consumer_count,
             controls: Vec::new(),
             errors: Vec::new(),
+            schedules: None,
         }
     }
 
@@ -130,9 +133,18 @@ pub fn stream_files(
 ) -> Result<Vec<DataFile>, BackupError> {
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
     let (mut additions, mut controls) = (Vec::new(), Vec::new());
+    let mut schedule_files = Vec::new();
     let mut errors = Vec::new();
     for (stream, saved, messages) in all {
-        let SavedStream { info, extras, pull, controls: own_controls, errors: pages, .. } = saved;
+        let SavedStream {
+            info,
+            extras,
+            pull,
+            controls: own_controls,
+            errors: pages,
+            schedules,
+            ..
+        } = saved;
         for (consumer, page) in pages {
             for some in page.chunks(ERRORS_MAX) {
                 errors.push(PullLoad::Errors(consumer.clone(), some.to_vec()).to_data(&stream));
@@ -160,6 +172,7 @@ pub fn stream_files(
             positions.push(LoadData::Stream { stream, options, first: info.next });
         }
         controls.extend(own_controls.into_iter().map(|it| PullLoad::Control(it).to_data(&stream)));
+        schedule_files.extend(schedules);
         positions.push(LoadData::Consumers { stream, consumers });
     }
     if !streams.is_empty() {
@@ -176,6 +189,7 @@ pub fn stream_files(
     if !controls.is_empty() {
         files.push(write(folder, format!("{CONTROL_FILES}{keyspace}"), controls)?);
     }
+    files.extend(schedule_files);
     Ok(files)
 }
 

@@ -321,6 +321,8 @@ features! {
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",
+        /// Schedules are in the engine only, and can be paused and run at once.
+        StoredSchedules = "pauses, extra runs and large numbers of schedules",
         /// A stored refusal names the guard or step that was refused.
         RefusalPlaces = "places of refusals",
         /// A message that waits for a retry is deferred, and messages come in the order of their times.

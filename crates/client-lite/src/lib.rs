@@ -157,8 +157,8 @@ pub use rpc::keys::Keys;
 #[doc(hidden)]
 pub use stream::pull;
 pub use stream::{
-    Consumer, ConsumerBuilder, Delivery, MessageReader, PublishedJob, ReadBuilder, Stream,
-    StreamPosition,
+    Consumer, ConsumerBuilder, Delivery, MessageReader, PublishedJob, ReadBuilder, SchedulePage,
+    Stream, StreamPosition,
 };
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};

@@ -1,6 +1,6 @@
 //! Read-only queries on streams.
 
-use atoll_api::control_op::StreamControls;
+use atoll_api::control_op::{ScheduleRange, StreamControls};
 use atoll_api::pull_query::{PullQuery, PullResponse};
 use atoll_api::queue_op::{FoundJobs, JobsQuery};
 use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
@@ -38,6 +38,8 @@ pub enum StreamQuery {
         stream: Bytes,
         /// Only those of this name, and the consumer of this name even if it has none.
         only: Option<Bytes>,
+        /// Without `only`: the schedules to list. Older nodes list all.
+        range: ScheduleRange,
     },
     /// The jobs of a consumer. Since format 6.
     Jobs {

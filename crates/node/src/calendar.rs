@@ -83,7 +83,7 @@ impl Calendar {
     }
 
     /// The first occurrence at `time` or after it.
-    fn first_from(&self, time: u64) -> Option<u64> {
+    pub(crate) fn first_from(&self, time: u64) -> Option<u64> {
         match self {
             Self::Every(ms) => time.checked_next_multiple_of(*ms),
             Self::Cron(cron, zone) => {

@@ -18,7 +18,7 @@ use crate::kv::{Change, ChangeKind, ChangeLog, Found, Retention, Segments, is_se
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
-use crate::stream::{is_backlog_key, is_id_key};
+use crate::stream::{is_backlog_key, is_id_key, is_schedule_key};
 
 /// The records of `Current`, sorted by key.
 struct Current(Vec<(Bytes, Record)>);
@@ -293,6 +293,8 @@ impl StateMachine {
         self.streams.check_ids(scope, &view, &ids)?;
         let deferred: Vec<_> = messages.extract_if(.., |(key, _)| is_backlog_key(key)).collect();
         self.streams.check_backlogs(scope, &view, &deferred)?;
+        let records = messages.extract_if(.., |(key, _)| is_schedule_key(key)).count();
+        self.streams.check_schedules(scope, &view, records)?;
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 

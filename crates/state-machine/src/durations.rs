@@ -30,8 +30,15 @@ impl StateMachine {
             Op::Stream(StreamOp::Control { op: ControlOp::Pause(until), .. }) => {
                 matches!(until, Some(Expiry::After(_)))
             }
-            Op::Stream(StreamOp::Control { op: ControlOp::SetSchedule(_), .. }) => true,
-            Op::Stream(StreamOp::Control { stream, op: ControlOp::Advance(_), .. })
+            Op::Stream(StreamOp::Control {
+                op: ControlOp::SetSchedule(_) | ControlOp::ResumeSchedule | ControlOp::RunSchedule,
+                ..
+            }) => true,
+            Op::Stream(StreamOp::Control {
+                stream,
+                op: ControlOp::Advance(_) | ControlOp::AdvanceBatch(_),
+                ..
+            })
             | Op::Stream(StreamOp::Queue { stream, op: QueueOp::RunNow(_) })
             | Op::Stream(StreamOp::Redrive { stream, .. }) => self.streams.has_max_age(stream),
             Op::Stream(StreamOp::Pull { op: PullOp::Settle { verdicts, .. }, .. }) => {

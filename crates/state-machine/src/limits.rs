@@ -5,6 +5,8 @@ use bytes::Bytes;
 
 /// What a lease, lock, claim, consumer or worker counts against a quota, besides names and values.
 pub(crate) const ITEM_BYTES: u64 = 256;
+/// Stored limits leave this value out, so it must never change.
+const SCHEDULE_BYTES_MAX: u64 = 256 << 20;
 
 macro_rules! limits {
     (
@@ -18,11 +20,13 @@ macro_rules! limits {
         pub struct MachineLimits {
             $($(#[$doc])* pub $name: u64,)*
             $($(#[$doc2])* pub $name2: u64,)*
+            /// The cost of all schedules by the rules of format 6. A merge or a restore may exceed it.
+            pub schedule_bytes_max: u64,
         }
 
         impl Default for MachineLimits {
             fn default() -> Self {
-                Self { $($name: $default,)* $($name2: $default2,)* }
+                Self { $($name: $default,)* $($name2: $default2,)* schedule_bytes_max: SCHEDULE_BYTES_MAX }
             }
         }
 
@@ -34,6 +38,8 @@ macro_rules! limits {
                 w.u8(Self::VERSION);
                 $(w.varint(self.$name);)*
                 $(w.varint(self.$name2);)*
+                // Earlier releases accept no further field. Only tests set another value.
+                if self.schedule_bytes_max != SCHEDULE_BYTES_MAX { w.varint(self.schedule_bytes_max); }
                 w.finish()
             }
 
@@ -48,6 +54,10 @@ macro_rules! limits {
                         1 => $default2,
                         _ => r.varint(stringify!($name2))?,
                     },)*
+                    schedule_bytes_max: match r.remaining() {
+                        0 => SCHEDULE_BYTES_MAX,
+                        _ => r.varint("schedule_bytes_max")?,
+                    },
                 };
                 r.finish("limits")?;
                 Ok(limits)

@@ -25,8 +25,9 @@ use crate::lease::attached_cost;
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
         self.check_loadable(revision)?;
+        // An earlier release refuses schedules of format 6, and keeps its rules.
         if !self.kv.counters.rules.has(Feature::DeferredMessages)
-            && PullLoad::extension(&data).is_some()
+            && PullLoad::extension(&data).is_some_and(|it| it != Feature::StoredSchedules)
         {
             // The first step prepares the history, which a direct switch would leave out.
             self.require_rules(Feature::DatedChanges);

@@ -18,8 +18,16 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// A stream command of format 3 or later implies the rules of format 3, and no newer ones.
+    /// A stream command of format 3 or later implies the rules of format 3. Only those that need
+    /// the index of schedules imply newer ones.
     pub(crate) fn require_rules_for(&mut self, op: &StreamOp) {
+        if matches!(op, StreamOp::Control { .. })
+            && op.describe().extension == Some(Feature::StoredSchedules)
+        {
+            // The first step prepares the history, which a direct switch would leave out.
+            self.require_rules(Feature::DatedChanges);
+            self.require_rules(Feature::StoredSchedules);
+        }
         if self.kv.counters.rules == FormatRules::Format2
             && op.describe().format() >= ClusterFormat::V3
         {

@@ -504,6 +504,19 @@ impl<'a> Description<'a> {
             | ControlOp::Limit(_)
             | ControlOp::DeleteSchedule => base,
             ControlOp::SetSchedule(_) => Self { space: Space::Grows, takes_memory: true, ..base },
+            ControlOp::PauseSchedule | ControlOp::ResumeSchedule => {
+                Self { extension: Some(Feature::StoredSchedules), ..base }
+            }
+            ControlOp::RunSchedule => Self {
+                extension: Some(Feature::StoredSchedules),
+                resource: Some(Resource::Tail(stream.clone())),
+                space: Space::Grows,
+                ..base
+            },
+            ControlOp::AdvanceBatch(_) => Self {
+                proposer: Proposer::Leader("advances a schedule"),
+                ..Self::control(stream, &ControlOp::RunSchedule)
+            },
             ControlOp::Wake => Self { proposer: LEADER_EXPIRES, ..base },
             ControlOp::Advance(_) => Self {
                 proposer: Proposer::Leader("advances a schedule"),

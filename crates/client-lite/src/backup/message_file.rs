@@ -8,6 +8,7 @@ use atoll_backup_files::error::BackupError;
 use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, SavedMessages};
 use atoll_backup_files::saved_stream::SavedStream;
+use atoll_backup_files::schedule_file::ScheduleFile;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use ring::digest::{SHA256, digest};
@@ -51,13 +52,16 @@ impl MessageFile {
         Ok(Self { name, stream: stream.clone(), writer, start, next: from })
     }
 
-    /// Removes the file with this number, if it was created.
+    /// Removes the files of the stream with this number, if they were created.
     pub(super) fn remove(folder: &Folder, number: usize) -> Result<(), BackupError> {
-        let path = folder.join(name_of(number));
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(failed("removal", &path)),
-        }
+        let mut names = ScheduleFile::names(number as u64).into_iter().chain([name_of(number)]);
+        names.try_for_each(|name| {
+            let path = folder.join(name);
+            match std::fs::remove_file(&path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+                removed => removed.map_err(failed("removal", &path)),
+            }
+        })
     }
 
     /// Appends a block, and returns its bytes.

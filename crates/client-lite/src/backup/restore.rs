@@ -185,6 +185,9 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     if manifest.has_jetstream() {
         format.require_feature(Feature::JetStream)?;
     }
+    if manifest.has_stored_schedules() {
+        format.require_feature(Feature::StoredSchedules)?;
+    }
     if manifest.has_controls() {
         format.require_feature(Feature::StreamControls)?;
     }
@@ -476,4 +479,19 @@ async fn fill_part(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_format_refuses_a_backup_with_stored_schedules() {
+        let file = DataFile { name: "schedules-1".into(), ..DataFile::default() };
+        let saved = SavedKeyspace { streams: vec![file], ..SavedKeyspace::default() };
+        let mut manifest = Manifest::default();
+        manifest.keyspaces.push(saved);
+        assert!(check_format(Feature::StoredSchedules.format_before(), &manifest).is_err());
+        assert!(check_format(Feature::StoredSchedules.format(), &manifest).is_ok());
+    }
 }

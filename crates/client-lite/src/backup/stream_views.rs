@@ -20,6 +20,7 @@ use atoll_api::stream_view::{
 use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::DataFile;
 use atoll_backup_files::saved_stream::SavedStream;
+use atoll_backup_files::schedule_file::ScheduleFile;
 use atoll_base::{Feature, LogIndex, Retry};
 use atoll_client_connection::ids::random;
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 
 use super::message_file::{CopiedStreams, MessageFile, PreviousFiles};
 use super::stream_sources::StreamSources;
-use super::transfer::{Backup, concurrently};
+use super::transfer::{Backup, blocking, concurrently};
 use crate::kv::cut::{Cut, NamedShard, send};
 use crate::pull::Described;
 use crate::rpc::call::unexpected;
@@ -240,7 +241,8 @@ impl View {
         number: usize,
         previous: &PreviousFiles,
     ) -> Result<(SavedStream, DataFile), BackupError> {
-        let saved = self.with_consumers(name, described).await?;
+        let mut saved = self.with_consumers(name, described).await?;
+        self.add_controls(name, number, &mut saved).await?;
         let place = (&self.transfer.folder, number);
         let mut file = MessageFile::create(place, (self.keyspace.1, name), &saved, previous)?;
         while file.next < saved.info.next {
@@ -288,16 +290,53 @@ impl View {
             }
         }
         let mut saved = SavedStream::new(info, described, pull);
-        if self.transfer.client.catalog().format().has(Feature::StreamControls) {
-            saved.controls = match self.read(ViewQuery::Controls { stream: name.clone() }).await? {
-                ViewResponse::Controls(all) => all,
-                other => return Err(unexpected("a list of schedules and limits", &other)),
-            };
-        }
         if self.transfer.client.catalog().format().has(Feature::JobErrors) {
             self.add_errors(name, &mut saved).await?;
         }
         Ok(saved)
+    }
+
+    async fn add_controls(
+        &self,
+        name: &Bytes,
+        number: usize,
+        saved: &mut SavedStream,
+    ) -> Result<(), BackupError> {
+        let format = self.transfer.client.catalog().format();
+        let query = if format.has(Feature::StoredSchedules) {
+            saved.schedules = self.copy_schedules(name, number).await?;
+            ViewQuery::ControlsInMemory { stream: name.clone() }
+        } else if format.has(Feature::StreamControls) {
+            ViewQuery::Controls { stream: name.clone() }
+        } else {
+            return Ok(());
+        };
+        saved.controls = match self.read(query).await? {
+            ViewResponse::Controls(all) => all,
+            other => return Err(unexpected("a list of schedules and limits", &other).into()),
+        };
+        Ok(())
+    }
+
+    async fn copy_schedules(
+        &self,
+        name: &Bytes,
+        number: usize,
+    ) -> Result<Option<DataFile>, BackupError> {
+        let mut file = ScheduleFile::new(&self.transfer.folder, number as u64, name);
+        let mut after = Bytes::new();
+        loop {
+            let page = match self.read(ViewQuery::Schedules { stream: name.clone(), after }).await?
+            {
+                ViewResponse::Schedules(page) => page,
+                other => return Err(unexpected("a list of schedules", &other).into()),
+            };
+            let Some(last) = page.last() else { return blocking(|| file.finish()) };
+            after = last.name.clone();
+            let bytes = page.iter().map(|it| it.record.len() as u64).sum();
+            blocking(|| page.into_iter().try_for_each(|it| file.push(it)))?;
+            self.transfer.advance(bytes).await;
+        }
     }
 
     async fn add_errors(&self, name: &Bytes, saved: &mut SavedStream) -> Result<(), Failure> {

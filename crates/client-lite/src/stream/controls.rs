@@ -1,12 +1,12 @@
-//! The pauses and limits of consumers, and schedules. All need cluster format 5.
+//! The pauses and limits of consumers, and schedules. All need cluster format 5 or later.
 
 use std::time::{Duration, SystemTime};
 
 use atoll_api::consumer_control::ConsumerLimits;
-use atoll_api::control_op::{ControlOp, StreamControls};
+use atoll_api::control_op::{ControlOp, ScheduleRange, StreamControls};
 use atoll_api::refusal::Refusal;
-use atoll_api::schedule::{Schedule, ScheduleStatus};
-use atoll_api::{Expiry, NewMessage, StreamOp};
+use atoll_api::schedule::{LISTED_BYTES_MAX, Schedule, ScheduleStatus};
+use atoll_api::{Appended, Expiry, NewMessage, StreamOp, StreamReply};
 use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::{Partitions, partition_of};
@@ -17,6 +17,20 @@ use futures_util::future::{join_all, try_join_all};
 use super::{Stream, partitions};
 use crate::kv::past;
 use crate::rpc::call::unexpected;
+
+const PAGE_SCHEDULES_MAX: u64 = 1000;
+
+/// A page of the schedules of a stream.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct SchedulePage {
+    /// The schedules, by name.
+    pub schedules: Vec<ScheduleStatus>,
+    /// The `after` of the next page; `None` on the last page.
+    pub next: Option<Bytes>,
+    /// The number of all schedules of the stream.
+    pub total: u64,
+}
 
 impl Stream {
     /// Stops the deliveries to a consumer until [`Stream::resume`]. Messages in progress finish.
@@ -123,7 +137,7 @@ impl Stream {
                 schedule.message.key = name.clone();
             }
             part.control(name, ControlOp::SetSchedule(Box::new(schedule))).await?;
-            let found = part.own_controls(Some(name)).await.map(|mut it| it.schedules.pop());
+            let found = part.own_schedule(name).await;
             let deleted =
                 || Failure::new(Code::NotFound, "the schedule was set, and deleted again");
             found
@@ -139,19 +153,113 @@ impl Stream {
     /// `NotFound` if the stream or the schedule does not exist; otherwise as
     /// [`Keyspace::put`](crate::Keyspace::put).
     pub async fn delete_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
+        self.control_schedule(&name.into(), &ControlOp::DeleteSchedule).await.map(drop)
+    }
+
+    /// Stops a schedule until [`Stream::resume_schedule`]. Setting it again does not end the pause.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: atoll_client_lite::Stream) -> Result<(), atoll_client_lite::Failure> {
+    /// jobs.pause_schedule("report").await?;
+    /// jobs.run_schedule("report").await?;
+    /// jobs.resume_schedule("report").await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Stream::delete_schedule`]. It needs cluster format 6.
+    pub async fn pause_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
+        self.require_format_for(Feature::StoredSchedules).await?;
+        self.control_schedule(&name.into(), &ControlOp::PauseSchedule).await.map(drop)
+    }
+
+    /// Continues a schedule from the present, without the occurrences of its pause. Nothing happens
+    /// if it is not paused.
+    ///
+    /// # Errors
+    /// As [`Stream::pause_schedule`].
+    pub async fn resume_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
+        self.require_format_for(Feature::StoredSchedules).await?;
+        self.control_schedule(&name.into(), &ControlOp::ResumeSchedule).await.map(drop)
+    }
+
+    /// Publishes a schedule's message now, even if it is paused. Its times stay the same. With
+    /// partitions, the offset is in the partition of the schedule's name.
+    ///
+    /// # Errors
+    /// `PreconditionFailed` if the schedule allows no overlap and its last message is unacknowledged;
+    /// otherwise as [`Stream::pause_schedule`] and [`Stream::publish`].
+    pub async fn run_schedule(&self, name: impl Into<Bytes>) -> Result<Appended, Failure> {
+        self.require_format_for(Feature::StoredSchedules).await?;
+        match self.control_schedule(&name.into(), &ControlOp::RunSchedule).await? {
+            StreamReply::Published(mut all) if all.len() == 1 => Ok(all.remove(0)),
+            other => Err(unexpected("a run of a schedule", &other)),
+        }
+    }
+
+    /// Returns the schedule with this name, if the stream has one.
+    ///
+    /// # Errors
+    /// As [`Stream::counts`].
+    pub async fn schedule(
+        &self,
+        name: impl Into<Bytes>,
+    ) -> Result<Option<ScheduleStatus>, Failure> {
         let name = &name.into();
-        self.routed(|record| async move {
-            let part = self.part_of(name, record.as_ref());
-            part.control(name, ControlOp::DeleteSchedule).await.map_err(|mut failure| {
-                let [own, whole] = [&part.name, &self.name].map(|it| it.escape_ascii().to_string());
-                failure.message = failure.message.replacen(&own, &whole, 1);
-                failure
-            })
-        })
+        self.require_format_for(Feature::StreamControls).await?;
+        self.routed(
+            |record| async move { self.part_of(name, record.as_ref()).own_schedule(name).await },
+        )
         .await
     }
 
-    /// Returns the stream's schedules, and the pauses and limits of its consumers.
+    /// Returns up to `limit` schedules whose names follow `after`, which is empty for the first page.
+    /// A page with large messages may have fewer.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: atoll_client_lite::Stream) -> Result<(), atoll_client_lite::Failure> {
+    /// let mut page = jobs.schedules("", 100).await?;
+    /// while let Some(after) = page.next {
+    ///     page = jobs.schedules(after, 100).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `InvalidArgument` unless `limit` is 1 to 1,000; otherwise as [`Stream::counts`].
+    pub async fn schedules(
+        &self,
+        after: impl Into<Bytes>,
+        limit: u64,
+    ) -> Result<SchedulePage, Failure> {
+        if !(1..=PAGE_SCHEDULES_MAX).contains(&limit) {
+            let text = format!(
+                "limit of a page is {limit} schedules, 1 to {PAGE_SCHEDULES_MAX} are allowed"
+            );
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        let range = ScheduleRange { after: after.into(), limit: Some(limit) };
+        self.require_format_for(Feature::StreamControls).await?;
+        let found = self.controls_of_parts(None, &range).await?;
+        let mut page = SchedulePage { total: found.schedule_count, ..SchedulePage::default() };
+        let mut has_more = found.has_more_schedules;
+        let mut bytes = 0;
+        // Older nodes ignore the range.
+        for status in found.schedules.into_iter().filter(|it| it.name > range.after) {
+            bytes += status.schedule.cost();
+            if page.schedules.len() as u64 == limit || bytes > LISTED_BYTES_MAX {
+                has_more = true;
+                break;
+            }
+            page.schedules.push(status);
+        }
+        page.next = page.schedules.last().filter(|_| has_more).map(|it| it.name.clone());
+        Ok(page)
+    }
+
+    /// Returns the pauses and limits of the stream's consumers, and its first schedules.
+    /// [`Stream::schedules`] lists all of them.
     ///
     /// # Errors
     /// As [`Stream::counts`].
@@ -167,9 +275,17 @@ impl Stream {
             // Older nodes don't know the query.
             return Ok(StreamControls::default());
         }
+        self.controls_of_parts(only, &ScheduleRange::default()).await
+    }
+
+    async fn controls_of_parts(
+        &self,
+        only: Option<&Bytes>,
+        range: &ScheduleRange,
+    ) -> Result<StreamControls, Failure> {
         self.routed(|record| async move {
             let parts = self.parts(record.as_ref());
-            try_join_all(parts.iter().map(|it| it.own_controls(only)))
+            try_join_all(parts.iter().map(|it| it.own_controls(only, range)))
                 .await
                 .map(StreamControls::sum)
         })
@@ -182,20 +298,50 @@ impl Stream {
         self.apply(StreamOp::Control { stream: self.name.clone(), name: name.clone(), op }).await
     }
 
-    async fn own_controls(&self, only: Option<&Bytes>) -> Result<StreamControls, Failure> {
-        let query = StreamQuery::Controls { stream: self.name.clone(), only: only.cloned() };
+    async fn control_schedule(&self, name: &Bytes, op: &ControlOp) -> Result<StreamReply, Failure> {
+        self.routed(|record| async move {
+            let part = self.part_of(name, record.as_ref());
+            let op =
+                StreamOp::Control { stream: part.name.clone(), name: name.clone(), op: op.clone() };
+            part.command(op).await.map_err(|mut failure| {
+                let [own, whole] = [&part.name, &self.name].map(|it| it.escape_ascii().to_string());
+                failure.message = failure.message.replacen(&own, &whole, 1);
+                failure
+            })
+        })
+        .await
+    }
+
+    async fn own_schedule(&self, name: &Bytes) -> Result<Option<ScheduleStatus>, Failure> {
+        Ok(self.own_controls(Some(name), &ScheduleRange::default()).await?.schedules.pop())
+    }
+
+    async fn own_controls(
+        &self,
+        only: Option<&Bytes>,
+        range: &ScheduleRange,
+    ) -> Result<StreamControls, Failure> {
+        let query = StreamQuery::Controls {
+            stream: self.name.clone(),
+            only: only.cloned(),
+            range: range.clone(),
+        };
         match self.query(query).await? {
             StreamQueryResponse::Controls(controls) => Ok(controls),
             other => Err(unexpected("a stream query", &other)),
         }
     }
 
+    async fn require_format_for(&self, feature: Feature) -> Result<(), Failure> {
+        if self.keyspace.client().catalog().format().has(feature) {
+            return Ok(());
+        }
+        self.keyspace.client().newest_catalog().await?.format().require_feature(feature)
+    }
+
     /// A misspelled name must not look like a pause.
     async fn control_existing(&self, name: Bytes, op: ControlOp) -> Result<(), Failure> {
-        if !self.keyspace.client().catalog().format().has(Feature::StreamControls) {
-            let catalog = self.keyspace.client().newest_catalog().await?;
-            catalog.format().require_feature(Feature::StreamControls)?;
-        }
+        self.require_format_for(Feature::StreamControls).await?;
         if self.controls_named(Some(&name)).await?.consumers.is_empty() {
             let [stream, consumer] = &[&self.name, &name].map(|it| it.escape_ascii().to_string());
             return Err(Refusal::ConsumerNotFound { stream, consumer }.into());

@@ -32,6 +32,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 pub use consumer::{Consumer, ConsumerBuilder};
+pub use controls::SchedulePage;
 pub use delivery::Delivery;
 pub(crate) use delivery::Settlement;
 pub use jobs::PublishedJob;

@@ -1,8 +1,10 @@
 //! What a request counts against quotas.
 
+use atoll_api::control_op::ControlOp;
 use atoll_api::pull_op::Conditional;
 use atoll_api::{
-    CompareTarget, IntentOp, KeyEnd, Op, PutOp, Relation, Space, Target, TxnOp, TxnStep, Write,
+    CompareTarget, IntentOp, KeyEnd, Op, PutOp, Relation, Space, StreamOp, Target, TxnOp, TxnStep,
+    Write,
 };
 
 use crate::RequestBody;
@@ -88,6 +90,7 @@ impl Cost {
             _ if messages > 0 || command.creates_stream || matches!(op, Op::Load(_)) => {
                 (messages, Adds::Data)
             }
+            _ if runs_schedule(op) => (1, Adds::Data),
             _ if command.takes_memory => (1, Adds::Memory),
             _ => (1, Adds::Nothing),
         };
@@ -99,6 +102,11 @@ impl Cost {
         };
         Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds }
     }
+}
+
+/// This command publishes a message that it does not carry.
+fn runs_schedule(op: &Op) -> bool {
+    matches!(op.without_user(), Op::Stream(StreamOp::Control { op: ControlOp::RunSchedule, .. }))
 }
 
 /// JetStream's key-value buckets delete a key by publishing such a message.

@@ -110,7 +110,8 @@ impl Lane {
                 let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
                 let (keyspace, paused) =
                     (replica.descriptor.keyspace, machine.paused_consumers(name));
-                let blocked_schedules = replica.timers.waiting_schedules.blocked_count(name);
+                let blocked_schedules =
+                    replica.timers.waiting_schedules.blocked_count(name, machine);
                 Some(StreamReport {
                     keyspace,
                     name: name.clone(),

@@ -97,7 +97,7 @@ impl QueueMonitor {
             if machine.dead_letter_summary(stream).1.is_some_and(is_recent) {
                 self.problems.push(problem(QueueProblemKind::DeadLetters, Bytes::new()));
             }
-            if replica.timers.waiting_schedules.blocked_count(stream) > 0 {
+            if replica.timers.waiting_schedules.blocked_count(stream, machine) > 0 {
                 self.problems.push(problem(QueueProblemKind::ScheduleBlocked, Bytes::new()));
             }
             if let Some((name, at)) = machine.schedule_skips(stream).last

@@ -55,7 +55,8 @@ impl Lane {
             if let Some((count, state)) = replica.counted()
                 && let Some(size) = count.stored(state)
             {
-                usage.memory_bytes = state.memory_bytes();
+                // A full keyspace admits schedules within the same reserve, wherever they are stored.
+                usage.memory_bytes = state.memory_bytes() + state.schedule_bytes();
                 let other = usage.memory_bytes + state.intent_bytes() + state.mark_bytes();
                 usage.bytes = Some(size.total_bytes().saturating_add(other));
                 usage.keys = size.keys;

@@ -299,6 +299,7 @@ fn control_timer(op: &Op) -> Option<Due> {
     let kind = match op {
         ControlOp::Wake => ControlKind::Consumer,
         ControlOp::Advance(_) => ControlKind::Schedule,
+        ControlOp::AdvanceBatch(_) => ControlKind::ScheduleIndex,
         _ => return None,
     };
     Some(Due::Control(ControlId::new(stream, kind, name)))

@@ -327,8 +327,8 @@ fn read(
             }
             StreamQueryResponse::Info(status)
         }
-        StreamQuery::Controls { stream, only } => {
-            let controls = read_controls((stream, only.as_ref()), state_machine, turn)?;
+        StreamQuery::Controls { stream, only, range } => {
+            let controls = read_controls(stream, only.as_ref(), range, state_machine, turn)?;
             *visited += SCHEDULE_BYTES * controls.schedules.len() as u64;
             StreamQueryResponse::Controls(controls)
         }

@@ -27,6 +27,7 @@ pub(crate) mod requests;
 mod reservations;
 pub(crate) mod reshape;
 mod retention;
+mod schedule_batch;
 mod schedules;
 pub(crate) mod skipped_work;
 pub(crate) mod snapshot;

@@ -1,21 +1,23 @@
 //! The leader's part in the controls of streams: it ends pauses, continues deliveries that a rate
 //! has held back, and publishes the occurrences of schedules.
+//!
+//! A shard has one entry with batches of schedules in flight, so other writes wait for one at most.
+//! Its streams take turns, so one with many due schedules holds up no other.
 
 use std::time::Duration;
 
 use atoll_api::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_api::{Op, StreamOp};
-use atoll_base::{Time, Timestamp, injected_bug};
+use atoll_base::{Time, Timestamp};
 use atoll_state_machine::{OwnWork, StateMachine};
 
 use super::replica::Replica;
-use super::schedules::check_room;
+use super::schedule_batch::{BatchPlanner, WORK_PER_TURN};
+use super::schedules::{check_room, waits_for_clocks};
 use super::timers::{Due, RETRY_AFTER};
-use crate::calendar::{Calendar, MISSED_MAX, Plan};
+use crate::calendar::{Calendar, Plan};
 use crate::turn::{TurnContext, wake_after, wake_for};
 
-/// The missed occurrences that one turn looks at, about.
-const WORK_PER_TURN: usize = 2 * MISSED_MAX;
 /// How often a schedule that can't publish is checked.
 const BLOCKED_POLL: Duration = Duration::from_millis(500);
 /// How often a schedule whose stream a transaction has locked is checked.
@@ -27,6 +29,8 @@ enum Next {
     LookAgain(Time),
     /// The schedule has no room for its message.
     Blocked,
+    /// The index has due schedules.
+    Enqueue,
     Stop,
 }
 
@@ -40,9 +44,9 @@ impl Replica {
         let (mut commands, mut work, now) = (Vec::new(), 0, turn.now);
         let time = turn.stream_time();
         self.timers.waiting_schedules.locked.retain(|_, until| now < *until);
+        let mut may_take_batches = false;
         for timer in due.extract_if(.., |it| matches!(it, Due::Control(_))) {
             let Due::Control(id) = &timer else { continue };
-            self.timers.waiting_schedules.blocked.remove(id);
             let Some(state_machine) = self.state_machine() else { continue };
             let next = match id.kind {
                 // A node that has heard no other clock may be wrong about the time.
@@ -58,29 +62,138 @@ impl Replica {
                     Next::LookAgain(now.after(Duration::from_millis(1)))
                 }
                 ControlKind::Schedule => self.next_of_schedule(id, state_machine, turn, &mut work),
+                ControlKind::ScheduleIndex => {
+                    may_take_batches = true;
+                    self.next_of_index(id, state_machine, turn)
+                }
             };
-            match next {
-                Next::Propose(op) => {
-                    let op = command(id, op);
-                    if turn.may_be_behind() && state_machine.begins_duration(&op) {
-                        self.timers.rearm(&timer, Some(now.after(RETRY_AFTER)), now);
-                    } else if state_machine.is_locked_for(&op) {
-                        let waiting = &mut self.timers.waiting_schedules.locked;
-                        waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
-                        self.timers.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
-                    } else {
-                        commands.push((timer, op));
-                    }
-                }
-                Next::LookAgain(at) => self.timers.rearm(&timer, Some(at), now),
-                Next::Blocked => {
-                    self.timers.waiting_schedules.blocked.insert(id.clone());
-                    self.timers.rearm(&timer, Some(now.after(BLOCKED_POLL)), now);
-                }
-                Next::Stop => self.timers.unset(&timer),
-            }
+            commands.extend(self.carry_out_control(id, next, turn));
+        }
+        if may_take_batches && !self.timers.awaits_schedules() {
+            self.add_schedule_batches(&mut commands, turn);
         }
         commands
+    }
+
+    /// Returns the command to propose, or else sets the control's timer.
+    fn carry_out_control(
+        &mut self,
+        id: &ControlId,
+        next: Next,
+        turn: &TurnContext,
+    ) -> Option<(Due, Op)> {
+        let timer = Due::Control(id.clone());
+        let now = turn.now;
+        self.timers.waiting_schedules.unblock(id);
+        let at = match next {
+            Next::Propose(op) => {
+                let op = command(id, op);
+                let state_machine = self.state_machine()?;
+                if turn.may_be_behind() && state_machine.begins_duration(&op) {
+                    now.after(RETRY_AFTER)
+                } else if state_machine.is_locked_for(&op) {
+                    let waiting = &mut self.timers.waiting_schedules.locked;
+                    waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
+                    now.after(LOCKED_POLL)
+                } else {
+                    return Some((timer, op));
+                }
+            }
+            Next::LookAgain(at) => at,
+            Next::Blocked => {
+                self.timers.waiting_schedules.block(id);
+                now.after(BLOCKED_POLL)
+            }
+            Next::Enqueue => {
+                let waiting = &mut self.timers.waiting_schedules;
+                waiting.enqueue(&id.stream, now);
+                // Transactions keep yielding until the stream has had its turn.
+                if let Some(until) = waiting.locked.get_mut(&id.stream) {
+                    *until = now.after(4 * LOCKED_POLL);
+                    now.after(LOCKED_POLL)
+                } else {
+                    // Usually the batch before it is applied sooner, which continues the queue.
+                    now.after(RETRY_AFTER)
+                }
+            }
+            Next::Stop => {
+                self.timers.unset(&timer);
+                return None;
+            }
+        };
+        self.timers.rearm(&timer, Some(at), now);
+        None
+    }
+
+    /// Adds the batches of the first streams in the queue, as many as one turn may plan.
+    fn add_schedule_batches(&mut self, commands: &mut Vec<(Due, Op)>, turn: &TurnContext) {
+        let mut work = 0;
+        while work < WORK_PER_TURN
+            && let Some((stream, since)) = self.timers.waiting_schedules.dequeue()
+        {
+            let id = ControlId::of_index(&stream);
+            let next = self.next_batch(&id, turn.now.since(since), turn, &mut work);
+            let has_more = work >= WORK_PER_TURN && matches!(next, Next::Propose(_));
+            let command = self.carry_out_control(&id, next, turn);
+            let waiting = &mut self.timers.waiting_schedules;
+            if command.is_some() {
+                waiting.locked.remove(&stream);
+            }
+            if has_more {
+                // Only a proposed batch records the time that the stream has waited so far.
+                waiting.enqueue(&stream, if command.is_some() { turn.now } else { since });
+            }
+            commands.extend(command);
+        }
+    }
+
+    fn next_batch(
+        &self,
+        id: &ControlId,
+        waited: Duration,
+        turn: &TurnContext,
+        work: &mut usize,
+    ) -> Next {
+        let Some(state_machine) = self.state_machine() else { return Next::Stop };
+        let Some(index) = state_machine.schedule_index(&id.stream) else { return Next::Stop };
+        let next = self.next_of_index(id, state_machine, turn);
+        if !matches!(next, Next::Enqueue) {
+            return next;
+        }
+        let view = turn.engine.view();
+        let planner = BatchPlanner { stream: &id.stream, index, state_machine, view: &*view, turn };
+        match planner.plan(waited, work) {
+            Some(batch) => Next::Propose(ControlOp::AdvanceBatch(Box::new(batch))),
+            None => Next::Blocked,
+        }
+    }
+
+    fn next_of_index(
+        &self,
+        id: &ControlId,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+    ) -> Next {
+        let now = turn.expiry_time().0;
+        let index = state_machine.schedule_index(&id.stream).filter(|it| it.running_count() > 0);
+        match index.and_then(|it| it.next_due(now)) {
+            None => Next::Stop,
+            Some(_) if !self.has_room_for_schedules(id, state_machine, turn) => Next::Blocked,
+            Some(due) if due <= now => Next::Enqueue,
+            Some(due) => Next::LookAgain(wake_for(Timestamp(due), turn)),
+        }
+    }
+
+    fn has_room_for_schedules(
+        &self,
+        id: &ControlId,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+    ) -> bool {
+        let publish = StreamOp::Publish { stream: id.stream.clone(), messages: Vec::new() };
+        state_machine.has_room_in(&id.stream)
+            && check_room(state_machine, turn).is_ok()
+            && self.check_space(&publish.describe(), turn).is_ok()
     }
 
     /// When a consumer needs a `Wake`.
@@ -105,21 +218,17 @@ impl Replica {
     ) -> Next {
         let Some(state) = state_machine.schedule(id) else { return Next::Stop };
         let Ok(calendar) = Calendar::of(&state.schedule.timing) else { return Next::Blocked };
-        let publish = StreamOp::Publish { stream: id.stream.clone(), messages: Vec::new() };
-        let has_room = check_room(id, state_machine, turn).is_ok()
-            && self.check_space(&publish.describe(), turn).is_ok();
+        let has_room = self.has_room_for_schedules(id, state_machine, turn)
+            && state_machine
+                .check_occurrence(&*turn.engine.view(), &id.stream, &id.name, state)
+                .is_ok();
         if !has_room {
             return Next::Blocked;
         }
-        let now = turn.expiry_time();
-        // The schedule goes back to the time before it was set only if no later time is possible.
-        if now < turn.wall && state.unused.current(now.0).start == 0 {
+        if waits_for_clocks(state, turn) {
             return Next::LookAgain(turn.now.after(BLOCKED_POLL));
         }
-        if injected_bug!(ScheduleStopsAfterWrongClock) && state.advanced_at > now.0 + 10_000 {
-            return Next::LookAgain(turn.now.after(BLOCKED_POLL));
-        }
-        match calendar.plan(state, now.0, work) {
+        match calendar.plan(state, turn.expiry_time().0, work) {
             Plan::Wait(until) => Next::LookAgain(wake_for(Timestamp(until), turn)),
             Plan::Advance(advance) => Next::Propose(ControlOp::Advance(Box::new(advance))),
         }

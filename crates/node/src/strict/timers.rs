@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use atoll_api::control_op::ControlId;
+use atoll_api::control_op::{ControlId, ControlKind};
 use atoll_api::refusal::Refusal;
 use atoll_api::{DeliveryId, DeliveryState, LeaseOp, LockOp, Op, StreamOp};
 use atoll_base::{
@@ -394,6 +394,12 @@ impl Timers {
             }
         }
         self.proposed.insert(index, all);
+    }
+
+    /// Whether a batch of schedules is proposed and not applied yet.
+    pub(super) fn awaits_schedules(&self) -> bool {
+        let mut all = self.proposed.values().flatten();
+        all.any(|due| matches!(due, Due::Control(id) if id.kind == ControlKind::ScheduleIndex))
     }
 
     /// The timer for which `op` was proposed in the entry `index`.

@@ -18,6 +18,7 @@ mod members;
 mod one_client;
 mod primary_backup;
 mod repeats_without_space;
+mod schedules;
 mod sessions;
 mod split;
 mod stale;

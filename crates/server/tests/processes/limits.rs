@@ -84,7 +84,17 @@ const DELETE_STREAM: Step = step!(|team, n| match n % 100 {
 const FULL: &str = "is over its byte quota: it has";
 const OVER_RATE: &str = "is over its rate quota";
 
-const LIMITS: [Limit; 16] = [
+const LARGE_LIMITS: [Limit; 1] = [Limit {
+    name: "schedules",
+    quota: (None, None),
+    take: step!(|team, n| team.add_schedule(n).await),
+    at_once: 32,
+    told: "bytes of schedules in shard",
+    second_user: SecondUser::ServedUntil("all streams in the shard"),
+    free: DELETE_STREAM,
+}];
+
+const LIMITS: [Limit; 15] = [
     Limit {
         name: "keys",
         quota: (Some(1 << 20), None),
@@ -160,15 +170,6 @@ const LIMITS: [Limit; 16] = [
         told: "user app would have 901 streams",
         second_user: SecondUser::ServedUntil("1000 streams, which is the limit"),
         free: step!(|team, n| team.keys.stream(n.to_string()).delete().await),
-    },
-    Limit {
-        name: "schedules",
-        quota: (None, None),
-        take: step!(|team, n| team.add_schedule(n).await),
-        at_once: 32,
-        told: "bytes of schedules in shard",
-        second_user: SecondUser::ServedUntil("all streams in the shard"),
-        free: DELETE_STREAM,
     },
     Limit {
         name: "bytes-of-consumers",
@@ -459,16 +460,26 @@ async fn check_second_user(limit: &Limit, first: &Team<'_>, guest: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn team_at_a_limit_is_told_can_go_on_and_hurts_no_other_team() {
+    check_limits(&LIMITS, "request-memory").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 256 MiB: `cargo x limits` runs it"]
+async fn team_at_a_limit_that_needs_much_data_hurts_no_other_team() {
+    check_limits(&LARGE_LIMITS, "schedules").await;
+}
+
+async fn check_limits(limits: &[Limit], for_nats: &str) {
     let settings = ["--request-memory-bytes=4MiB", "--connections-max=24"];
-    let keyspaces = LIMITS.map(|it| it.name);
-    let (mut nodes, root) = start_node(&settings, &keyspaces, "request-memory").await;
-    let app = log_in(&nodes.cluster, "app", LONG).await.unwrap();
-    let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
-    for limit in &LIMITS {
+    let keyspaces = Vec::from_iter(limits.iter().map(|it| it.name));
+    let (mut nodes, root) = start_node(&settings, &keyspaces, for_nats).await;
+    let app = log_in(&nodes.cluster, "app", LONG).await.expect("a login");
+    let guest = log_in(&nodes.cluster, "guest", LONG).await.expect("a login");
+    for limit in limits {
         let (name, keys) = (limit.name, app.keyspace(limit.name));
         let began = std::time::Instant::now();
         let team = Team::new(&nodes, &root, "app", keys);
-        team.set_quota(limit.quota).await.unwrap();
+        team.set_quota(limit.quota).await.expect("a quota");
         let asked = reach(limit, &team, 0).await;
         check_second_user(limit, &team, &guest).await;
         use_other_keyspace(&nodes).await.unwrap_or_else(|failure| panic!("{name}: {failure}"));

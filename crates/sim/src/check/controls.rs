@@ -1,6 +1,6 @@
 //! Checker of a consumer's pause and limits, and of a schedule, as programs see them.
 //!
-//! Source: the invariants STREAM-15 to STREAM-17, SCHEDULE-1 and SCHEDULE-2 of
+//! Source: the invariants STREAM-15 to STREAM-17, SCHEDULE-1, SCHEDULE-2 and SCHEDULE-4 of
 //! `atoll_state_machine::stream`.
 
 use std::collections::BTreeSet;
@@ -96,6 +96,16 @@ impl Received {
 pub fn check_pause(start: u64, end: u64) -> Result<(), Violation> {
     require(start == end, "limits", || {
         format!("the cursor of a paused consumer went from {start} to {end} (STREAM-15)")
+    })
+}
+
+/// Checks how many messages a paused schedule has published before and after a client has run it.
+///
+/// # Errors
+/// Unless it has published exactly one.
+pub fn check_extra_run(before: u64, after: u64) -> Result<(), Violation> {
+    require(after == before + 1, "schedules", || {
+        format!("one run took a paused schedule from {before} to {after} messages (SCHEDULE-4)")
     })
 }
 

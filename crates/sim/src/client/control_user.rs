@@ -1,13 +1,14 @@
 //! Simulated users of a stream with a schedule, whose consumer has limits and is paused now and
 //! then. Its workers take their time to start and to report a message, and sometimes crash.
-//! At the end one of them dies while its lease goes on, and the others must keep an even pace.
+//! Now and then a second schedule is set, paused, run, resumed and deleted.
+//! At the end one of the workers dies while its lease goes on, and the others must keep an even pace.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_api::consumer_control::{ConsumerLimits, RESERVATION_VALID_MS};
-use atoll_api::control_op::ControlOp;
-use atoll_api::schedule::{DUE_HEADER, Schedule};
+use atoll_api::control_op::{ControlOp, ScheduleRange};
+use atoll_api::schedule::{DUE_HEADER, SCHEDULE_HEADER, Schedule};
 use atoll_api::{
     Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
     StreamOptions, Token, Worker, WorkerReport, WorkerState,
@@ -24,7 +25,8 @@ use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::controls::{
-    DELIVERIES_MAX, IN_PROGRESS_MAX, PACE, PERIOD, Received, check_occurrences, check_pause,
+    DELIVERIES_MAX, IN_PROGRESS_MAX, PACE, PERIOD, Received, check_extra_run, check_occurrences,
+    check_pause,
 };
 use crate::history::KeyNumber;
 use crate::value::{LISTED, encode_key};
@@ -49,6 +51,8 @@ enum Stage {
     /// With the cursor of the first read in this pause.
     ReadCursor(Option<u64>),
     Resume,
+    /// A failure leads to the delete. The next round has another name, so late commands don't matter.
+    Second(SecondStep),
     /// After the faults: waits for more than so many occurrences and deliveries.
     AwaitProgress(Option<(u64, usize)>),
     ReadMessages,
@@ -59,6 +63,18 @@ enum Stage {
     AwaitPace(Time),
     Delete,
     Done,
+}
+
+/// What the operator does with a second schedule. The numbers count its messages before the run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SecondStep {
+    Set,
+    Pause,
+    Read,
+    Run(u64),
+    Check(u64),
+    Resume,
+    Delete,
 }
 
 /// What a worker does. It repeats each step until the shard has answered it.
@@ -123,6 +139,8 @@ pub(crate) struct ControlUser {
     /// The due times of its messages.
     times: Vec<String>,
     stage: Stage,
+    /// The number in the name of the second schedule.
+    round: u64,
     /// A pause or resume has timed out, and may still be applied at any time.
     has_late_command: bool,
     members: [Member; SLOTS],
@@ -145,6 +163,7 @@ impl ControlUser {
             is_set_before_jumps: false,
             times: Vec::new(),
             stage: Stage::Create,
+            round: 0,
             has_late_command: false,
             members: Default::default(),
             received: Received::default(),
@@ -178,8 +197,9 @@ impl ControlUser {
                 without_deferred: true,
             }),
             Stage::Resume => control(ControlOp::Resume),
+            Stage::Second(step) => self.second_request(step),
             Stage::AwaitProgress(_) | Stage::ReadSkipped | Stage::AwaitPace(_) => {
-                RequestBody::Stream(StreamQuery::Controls { stream, only: None })
+                read_controls(stream, NAME)
             }
             Stage::ReadMessages => {
                 let from = ReadFrom::Offset(1);
@@ -191,6 +211,23 @@ impl ControlUser {
         })
     }
 
+    fn second_request(&self, step: SecondStep) -> RequestBody {
+        let stream = self.stream.clone();
+        let name = Bytes::from(format!("second-{}", self.round));
+        let op = match step {
+            SecondStep::Set => {
+                let schedule = Schedule::every(Duration::from_secs(1), NewMessage::default());
+                ControlOp::SetSchedule(Box::new(schedule))
+            }
+            SecondStep::Pause => ControlOp::PauseSchedule,
+            SecondStep::Read | SecondStep::Check(_) => return read_controls(stream, name),
+            SecondStep::Run(_) => ControlOp::RunSchedule,
+            SecondStep::Resume => ControlOp::ResumeSchedule,
+            SecondStep::Delete => ControlOp::DeleteSchedule,
+        };
+        command(Op::Stream(StreamOp::Control { stream, name, op }))
+    }
+
     /// Returns the stage after a response.
     fn next_stage(&mut self, response: ResponseBody, ctx: &mut ClientContext<'_>) -> Stage {
         self.is_set_before_jumps |= self.stage == Stage::Schedule && !ctx.record.time.has_jumped();
@@ -199,6 +236,11 @@ impl ControlUser {
             (Stage::Limit, _) => Stage::Publish,
             (Stage::Schedule, _) if ctx.record.is_closing => Stage::AwaitProgress(None),
             (Stage::Schedule, _) if self.rng.chance(1, 6) => Stage::Pause,
+            (Stage::Schedule, _) if self.rng.chance(1, 12) => {
+                self.round += 1;
+                Stage::Second(SecondStep::Set)
+            }
+            (Stage::Second(step), response) => after_second(step, &response, ctx),
             (Stage::Publish | Stage::Schedule | Stage::Resume, _) => Stage::Schedule,
             (Stage::Pause, _) => Stage::ReadCursor(None),
             (Stage::ReadCursor(first), ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
@@ -445,7 +487,35 @@ impl ControlUser {
     }
 }
 
+fn read_controls(stream: Bytes, name: Bytes) -> RequestBody {
+    let range = ScheduleRange::default();
+    RequestBody::Stream(StreamQuery::Controls { stream, only: Some(name), range })
+}
+
+fn after_second(step: SecondStep, response: &ResponseBody, ctx: &mut ClientContext<'_>) -> Stage {
+    let published: u64 = match response {
+        ResponseBody::Stream(StreamQueryResponse::Controls(it)) => {
+            it.schedules.iter().map(|it| it.published).sum()
+        }
+        _ => 0,
+    };
+    Stage::Second(match step {
+        SecondStep::Set => SecondStep::Pause,
+        SecondStep::Pause => SecondStep::Read,
+        SecondStep::Read => SecondStep::Run(published),
+        SecondStep::Run(before) => SecondStep::Check(before),
+        SecondStep::Check(before) => {
+            ctx.record.note(check_extra_run(before, published));
+            SecondStep::Resume
+        }
+        SecondStep::Resume => SecondStep::Delete,
+        SecondStep::Delete => return Stage::Schedule,
+    })
+}
+
+/// The due time of a message of the first schedule.
 fn due_time(message: &Message) -> Option<String> {
+    message.headers.iter().find(|(name, value)| name == SCHEDULE_HEADER && *value == NAME)?;
     let (_, time) = message.headers.iter().find(|(name, _)| name == DUE_HEADER)?;
     Some(String::from_utf8_lossy(time).into_owned())
 }
@@ -485,6 +555,15 @@ impl Caller for ControlUser {
             }
             (0, End::Unknown(_)) if matches!(self.stage, Stage::Pause | Stage::Resume) => {
                 self.has_late_command = true;
+            }
+            (0, End::Refused(failure))
+                if failure.code == Code::NotFound
+                    && self.stage == Stage::Second(SecondStep::Delete) =>
+            {
+                self.stage = Stage::Schedule;
+            }
+            (0, _) if matches!(self.stage, Stage::Second(_)) => {
+                self.stage = Stage::Second(SecondStep::Delete);
             }
             (0, _) => {}
         }

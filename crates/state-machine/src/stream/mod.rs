@@ -94,6 +94,9 @@ pub use atoll_api::stream_op::{
 pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
 pub use consumers::delay::Now;
+pub use controls::index::ScheduleIndex;
+pub(crate) use controls::index::is_schedule_key;
+pub use controls::read::Obstacle;
 pub use controls::schedule::ScheduleState;
 pub use health::{DueSearch, PendingWork};
 pub use jetstream::pull_read::NewSubjects;

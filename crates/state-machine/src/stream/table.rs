@@ -177,7 +177,9 @@ impl StreamTable {
                 return self.pull(&stream, op, step).map(Reply::Pull);
             }
             StreamOp::Queue { stream, op } => return self.change_jobs(&stream, op, step),
-            StreamOp::Control { stream, name, op } => self.control((&stream, &name), op, step)?,
+            StreamOp::Control { stream, name, op } => {
+                return self.control((&stream, &name), op, step).map(Reply::Stream);
+            }
             StreamOp::Leave { stream, consumer, worker } => {
                 self.leave((&stream, &consumer), worker, step)?;
             }

@@ -11,6 +11,7 @@ use atoll_api::{
 };
 use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::MachineLimits;
+use atoll_storage::Engine;
 
 use crate::support::Replica;
 
@@ -20,6 +21,7 @@ fn shard() -> Replica {
         locks_max: 100,
         claims_max: 200,
         marks_max: 100,
+        schedule_bytes_max: 100 * (16 << 10),
         ..MachineLimits::default()
     };
     let mut shard = Replica::new(limits);
@@ -97,8 +99,10 @@ fn schedules_count_for_their_user_in_streams_without_owner_also_after_a_restart(
     shard.reopen();
     assert_eq!(fill(&mut shard, 1, schedule), share);
     assert_eq!(fill(&mut shard, 2, schedule), share / 10);
-    let saved = shard.state_machine.saved_controls(&"0/0".into());
-    assert_eq!(saved[0].record[0], 1, "a backup has the released record");
+    let first = shard
+        .state_machine
+        .save_schedules(&*shard.engine.view(), &"0/0".into(), |it| Err(it.unwrap()));
+    assert_eq!(first.unwrap_err().record[0], 1, "a backup has the released record");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 mod answer;
 mod catalog;
+mod controls;
 mod encoded;
 mod expiry;
 mod id;

@@ -1,6 +1,6 @@
 //! Encoding and decoding of stream commands, queries and responses.
 
-use atoll_api::control_op::StreamControls;
+use atoll_api::control_op::ScheduleRange;
 use atoll_api::queue_op::{FoundJobs, JobsQuery};
 use atoll_api::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
@@ -18,7 +18,7 @@ use pb::stream_query_response::Response as WireResponse;
 use pb::stream_read_request::From;
 
 use super::encoded::{decode, encode};
-use super::{malformed, pull};
+use super::{controls, malformed, pull};
 
 const NO_POSITION: &str = "a call to a shard takes no position: use the service Streams";
 
@@ -362,8 +362,8 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
         Query::Info(pb::StreamInfoRequest { stream, counts_only, .. }) => {
             StreamQuery::Info { stream, counts_only, without_deferred: wire.without_deferred }
         }
-        Query::Controls(pb::StreamControlsQuery { stream, only }) => {
-            StreamQuery::Controls { stream, only }
+        Query::Controls(pb::StreamControlsQuery { stream, only, after, limit }) => {
+            StreamQuery::Controls { stream, only, range: ScheduleRange { after, limit } }
         }
         Query::Jobs(pb::StreamPull { stream, encoded }) => {
             let query = decode("query of jobs", encoded, JobsQuery::decode, Code::InvalidArgument)?;
@@ -388,8 +388,8 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
         StreamQuery::Info { stream, counts_only, .. } => {
             Query::Info(pb::StreamInfoRequest { keyspace, stream, counts_only })
         }
-        StreamQuery::Controls { stream, only } => {
-            Query::Controls(pb::StreamControlsQuery { stream, only })
+        StreamQuery::Controls { stream, only, range: ScheduleRange { after, limit } } => {
+            Query::Controls(pb::StreamControlsQuery { stream, only, after, limit })
         }
         StreamQuery::Jobs { stream, query } => {
             Query::Jobs(pb::StreamPull { stream, encoded: encode(|w| query.encode(w)) })
@@ -543,13 +543,13 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         }
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),
         StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
-        StreamQueryResponse::Controls(it) => WireResponse::Controls(encode(|w| it.encode(w))),
+        StreamQueryResponse::Controls(it) => return controls::encode_response(&it),
         StreamQueryResponse::Jobs(it) => WireResponse::Jobs(encode(|w| it.encode(w))),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
     };
-    pb::StreamQueryResponse { response: Some(response) }
+    pb::StreamQueryResponse { response: Some(response), schedule_list: None }
 }
 
 pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseBody, Failure> {
@@ -568,12 +568,7 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
         ),
         WireResponse::Info(wire) => StreamQueryResponse::Info(decode_info(wire)),
         WireResponse::Pull(encoded) => StreamQueryResponse::Pull(pull::decode_response(encoded)?),
-        WireResponse::Controls(encoded) => StreamQueryResponse::Controls(decode(
-            "controls",
-            encoded,
-            StreamControls::decode,
-            Code::Internal,
-        )?),
+        WireResponse::Controls(encoded) => controls::decode_response(encoded, wire.schedule_list)?,
         WireResponse::Jobs(encoded) => {
             StreamQueryResponse::Jobs(decode("jobs", encoded, FoundJobs::decode, Code::Internal)?)
         }

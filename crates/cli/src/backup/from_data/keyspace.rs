@@ -7,6 +7,7 @@ use atoll_api::stream_home;
 use atoll_backup_files::blocks::{BlockWriter, SavedPair, failed};
 use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange};
+use atoll_backup_files::schedule_file::ScheduleFile;
 use atoll_base::Timestamp;
 use atoll_client::backup::offline::{pair, stream_files};
 use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyValue, KeyspaceInfo, RangeQuery};
@@ -74,7 +75,9 @@ impl<'a> KeyspaceWriter<'a> {
             self.note_gaps(&format!("{what}, keys"), &gaps, Bytes::clone);
             for stream in shard.state.stream_names().filter(|it| range.contains(&stream_home(it))) {
                 let (name, mut file) = self.new_file("messages")?;
-                let info = StreamWriter::new(stream, &mut file, &mut self.missing).write(shard)?;
+                let schedules = ScheduleFile::new(self.folder, self.files, stream);
+                let info = StreamWriter::new(stream, &mut file, &mut self.missing)
+                    .write(shard, schedules)?;
                 streams.push((stream.clone(), info, Some(DataFile::new(name, file.finish()?))));
             }
             saved.ranges.push(SavedRange {

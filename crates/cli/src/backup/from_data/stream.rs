@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use atoll_api::Message;
 use atoll_backup_files::blocks::BlockWriter;
+use atoll_backup_files::schedule_file::ScheduleFile;
 use atoll_base::Timestamp;
 use atoll_client::backup::offline::SavedStream;
 use atoll_client::{Bytes, LoadData};
@@ -34,9 +35,13 @@ impl<'a> StreamWriter<'a> {
         Self { name, file, missing, page: Vec::new(), page_bytes: 0 }
     }
 
-    /// Writes the messages, and returns the rest of the stream's state.
-    pub(super) fn write(mut self, shard: &Stored<StateMachine>) -> Result<SavedStream, Problem> {
-        let saved = self.describe(shard)?;
+    /// Writes the messages and schedules, and returns the rest of the stream's state.
+    pub(super) fn write(
+        mut self,
+        shard: &Stored<StateMachine>,
+        schedules: ScheduleFile,
+    ) -> Result<SavedStream, Problem> {
+        let saved = self.describe(shard, schedules)?;
         let consumers = saved.info.consumers.iter();
         let unacknowledged = consumers.flat_map(|it| &it.unacknowledged).copied().collect();
         let gaps = Gaps::default();
@@ -65,7 +70,11 @@ impl<'a> StreamWriter<'a> {
         Ok(saved)
     }
 
-    fn describe(&mut self, shard: &Stored<StateMachine>) -> Result<SavedStream, Problem> {
+    fn describe(
+        &mut self,
+        shard: &Stored<StateMachine>,
+        mut schedules: ScheduleFile,
+    ) -> Result<SavedStream, Problem> {
         let Stored { state, engine } = shard;
         let (described, pull) = state.describe(self.name)?;
         let mut info = state.stream_info(self.name)?;
@@ -76,6 +85,18 @@ impl<'a> StreamWriter<'a> {
         }
         let mut saved = SavedStream::new(info, described, pull);
         saved.controls = state.saved_controls(self.name);
+        let name = self.name;
+        state.save_schedules(&*engine.rescue_view(&gaps), name, |found| match found {
+            Ok(schedule) => schedules.push(schedule),
+            Err(failure) => {
+                self.note(&failure.message);
+                Ok(())
+            }
+        })?;
+        saved.schedules = schedules.finish()?;
+        for Gap { reason, .. } in gaps.take() {
+            self.note(&format!("schedules may be missing: {reason}"));
+        }
         match state.saved_errors(&*engine.rescue_view(&gaps), self.name) {
             Ok(errors) => saved.errors = errors,
             Err(failure) => self.note(&format!("the last errors of jobs are lost: {failure}")),

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{
-    ConsumerLimits, DUE_HEADER, Missed, NewMessage, Schedule, ScheduleStatus, Stream, StreamUpdate,
+    Code, ConsumerLimits, DUE_HEADER, Missed, NewMessage, Schedule, ScheduleStatus, Stream,
+    StreamUpdate,
 };
 use serde_json::json;
 
 use super::{LONG, SECOND, WORK, expect, queue};
+use crate::auth::{enable, log_in};
 use crate::harness::{Cluster, HostFaults, eventually, http_get};
 use crate::jetstream::stream_leader;
 use crate::languages::{call, refusal};
@@ -163,6 +165,8 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
     stream.create(stream.info().await.unwrap().options).await.expect("it exists");
     keyspace.stream("parts").create_with_partitions(WORK, 2).await.expect("it exists");
     assert!(keyspace.stream("other").create(WORK).await.is_err());
+    assert!(stream.run_schedule("tick").await.unwrap_err().message.contains("byte quota"));
+    stream.resume_schedule("tick").await.expect("it adds nothing");
     metric("atoll_stream_schedules_blocked{keyspace=\"team\",stream=\"jobs\"} 1").await;
     stream.limit("c", ConsumerLimits::default().in_progress(1)).await.unwrap();
     drop(stream.consumer("c").start().await.unwrap());
@@ -195,6 +199,11 @@ async fn restore_continues_schedules_and_keeps_pauses_and_limits() {
             .await
             .unwrap();
     }
+    stream
+        .set_schedule("unused", Schedule::cron("0 0 29 2 *", "UTC", NewMessage::default()))
+        .await
+        .unwrap();
+    stream.pause_schedule("unused").await.unwrap();
     let mut worker = stream.consumer("c").start().await.unwrap();
     for _ in 0..2 {
         worker.next().await.unwrap().unwrap().ack().await.unwrap();
@@ -218,6 +227,7 @@ async fn restore_continues_schedules_and_keeps_pauses_and_limits() {
         expect(&target, &format!("backup restore {path}"), 0, "").await;
         let client = target.client(LONG).await;
         let (stream, parts) = (client.stream("jobs"), client.stream("parts"));
+        assert!(stream.schedule("unused").await.unwrap().unwrap().is_paused);
         for stream in [&stream, &parts] {
             await_occurrence(stream).await;
             assert_each_second_once(&dues(stream).await);
@@ -286,4 +296,50 @@ async fn command_line_and_json_show_the_next_times_or_refuse() {
         call(&cluster, "streams/controls", &json!({ "stream": "jobs" }))["schedules"],
         json!([])
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn schedules_of_partitions_are_paused_run_and_listed_in_pages() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = cluster.client(LONG).await.stream("parts");
+    stream.create_with_partitions(WORK, 2).await.unwrap();
+    let names = ["a", "b", "c", "d", "e"];
+    for name in names {
+        stream.set_schedule(name, each_second()).await.unwrap();
+        stream.pause_schedule(name).await.unwrap();
+    }
+    let mut listed = Vec::new();
+    let mut next = Some(bytes::Bytes::new());
+    while let Some(after) = next {
+        let page = stream.schedules(after, 2).await.unwrap();
+        assert_eq!(page.total, 5);
+        listed.extend(page.schedules);
+        next = page.next;
+    }
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| it.name.clone())), names);
+    assert!(listed.iter().all(|it| it.is_paused && it.next.is_empty()));
+    stream.run_schedule("a").await.unwrap();
+    assert_eq!(stream.schedule("a").await.unwrap().unwrap().published, listed[0].published + 1);
+    assert_eq!(stream.schedule("z").await.unwrap(), None);
+    stream.resume_schedule("a").await.unwrap();
+    await_occurrence(&stream).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_user_who_may_write_pauses_runs_and_resumes_a_schedule() {
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let app = log_in(&cluster, "app").await;
+    for (name, wanted) in [("app/jobs", Ok(())), ("shared/jobs", Err(Code::PermissionDenied))] {
+        root.stream(name).create(WORK).await.unwrap();
+        root.stream(name).set_schedule("tick", each_second()).await.unwrap();
+        let stream = app.stream(name);
+        assert_eq!(stream.schedules("", 1).await.unwrap().total, 1);
+        let results = [
+            stream.pause_schedule("tick").await,
+            stream.run_schedule("tick").await.map(drop),
+            stream.resume_schedule("tick").await,
+        ];
+        assert_eq!(results.map(|result| result.map_err(|it| it.code)), [wanted; 3]);
+    }
 }

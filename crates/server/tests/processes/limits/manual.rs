@@ -16,8 +16,11 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
             "streams: including dead-letter streams | 1,000",
             "streams: also those of JetStream | 64 MiB",
             "streams: wait for the messages of a shard | 16,384",
-            "job-queue: 16 MiB for its shard",
         ],
+    ),
+    (
+        "team_at_a_limit_that_needs_much_data_hurts_no_other_team",
+        &["job-queue: 256 MiB for its shard"],
     ),
     (
         "caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace",

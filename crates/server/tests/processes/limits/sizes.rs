@@ -97,6 +97,8 @@ pub(super) const QUICK: &[SizeLimit] = rows! {
         let message = NewMessage { body: text(n).into(), ..NewMessage::default() };
         team.stream().await?.set_schedule("s", Schedule::every(LONG, message)).await
     };
+    "job-queue: pages of up to 1,000", 1000, "1000",
+        |team, n| team.stream().await?.schedules("", n).await;
     "subjects: subject | 1 KiB", 1024, "1024",
         |team, n| team.keys.client().publish(text(n), "").await;
     "subjects: message with its headers | 1 MiB", 1 << 20, "1048576",

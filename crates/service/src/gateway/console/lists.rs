@@ -82,6 +82,6 @@ fn stream_json(
         "bytes": info.bytes,
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
         "schedules": controls.schedules.iter().take(SCHEDULES_MAX).map(schedule).collect::<Vec<_>>(),
-        "schedule_count": controls.schedules.len(),
+        "schedule_count": controls.schedule_count,
     })
 }

@@ -8,6 +8,7 @@ use atoll_api::pull_query::PullInfo;
 use atoll_api::{
     ConsumerPosition, Message, NewMessage, StreamOptions, is_dead_letters, stream_home,
 };
+use atoll_base::codec::unknown;
 use atoll_base::{Code, Feature};
 use atoll_storage::Tree;
 use bytes::Bytes;
@@ -106,6 +107,13 @@ impl StreamTable {
         if let PullLoad::Control(control) = load {
             return self.load_control(name, control, step);
         }
+        if let PullLoad::Schedules(all) = load {
+            if !step.counters.rules.has(Feature::StoredSchedules) {
+                // A replica of an earlier release gives the same reply.
+                return invalid(name, &unknown("pull load", PullLoad::SCHEDULES).to_string());
+            }
+            return self.load_schedules(name, all, step);
+        }
         if is_dead_letters(name)
             && !matches!(load, PullLoad::Unacknowledged { .. } | PullLoad::Errors(..))
         {
@@ -147,7 +155,9 @@ impl StreamTable {
                 errors.into_iter().try_for_each(|error| found.load_error(name, error, step))?;
                 stream.restore()
             }
-            PullLoad::Extras(_) | PullLoad::End | PullLoad::Control(_) => return Ok(()),
+            PullLoad::Extras(_) | PullLoad::End | PullLoad::Control(_) | PullLoad::Schedules(_) => {
+                return Ok(());
+            }
         };
         stream.extended.iter_mut().for_each(|extended| extended.restore = restore);
         self.removable.insert(name.clone());

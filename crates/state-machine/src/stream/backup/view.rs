@@ -3,7 +3,7 @@
 
 use std::ops::Bound;
 
-use atoll_api::control_op::{ControlKind, SavedControl};
+use atoll_api::control_op::{ControlKind, SavedControl, SavedSchedule};
 use atoll_api::pull_query::{Described, PullInfo};
 use atoll_api::queue_op::SavedError;
 use atoll_api::stream_view::{OFFSET_COST, ViewQuery, ViewResponse, consumer_cost, stream_cost};
@@ -19,7 +19,7 @@ use crate::kv::{Stop, refuse};
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::delay::Now;
-use crate::stream::controls::for_backup;
+use crate::stream::controls::{for_backup, index};
 use crate::stream::jetstream::pull_read::pull_info;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
@@ -93,6 +93,8 @@ impl StreamView {
             | ViewQuery::Deferred { stream, .. }
             | ViewQuery::Controls { stream }
             | ViewQuery::Errors { stream, .. }
+            | ViewQuery::ControlsInMemory { stream }
+            | ViewQuery::Schedules { stream, .. }
             | ViewQuery::Messages { stream, .. }
                 if !self.holds(stream) =>
             {
@@ -111,7 +113,13 @@ impl StreamView {
                 self.deferred((stream, consumer), *from).map(ViewResponse::Offsets)
             }
             ViewQuery::Errors { stream, consumer, from } => self.errors(stream, consumer, *from),
-            ViewQuery::Controls { stream } => self.controls(stream).map(ViewResponse::Controls),
+            ViewQuery::Controls { stream } => self.all_controls(stream).map(ViewResponse::Controls),
+            ViewQuery::ControlsInMemory { stream } => {
+                self.controls(stream).map(ViewResponse::Controls)
+            }
+            ViewQuery::Schedules { stream, after } => {
+                self.schedules(stream, after).map(ViewResponse::Schedules)
+            }
             ViewQuery::Messages { stream, from } => {
                 self.messages(stream, *from).map(ViewResponse::Messages)
             }
@@ -245,6 +253,34 @@ impl StreamView {
         Ok(ViewResponse::Errors(errors, next))
     }
 
+    /// Lists the controls for a program from before format 6, which must not leave any out.
+    fn all_controls(&self, stream: &Bytes) -> Result<Vec<SavedControl>, Stop> {
+        let mut schedules: Vec<SavedSchedule> = Vec::new();
+        while SavedSchedule::fit_in_controls(&schedules) {
+            let after = schedules.last().map(|it| it.name.clone()).unwrap_or_default();
+            let page = self.schedules(stream, &after)?;
+            if page.is_empty() {
+                let mut all = self.controls(stream)?;
+                all.extend(schedules.into_iter().map(SavedSchedule::into_control));
+                return Ok(all);
+            }
+            schedules.extend(page);
+        }
+        let text = format!(
+            "stream {} has a paused schedule, or more than the {} schedules or 2 MiB that this \
+             program can save: use a newer one",
+            text(stream),
+            SavedSchedule::IN_MEMORY_COUNT_MAX
+        );
+        refuse(Code::TooLarge, text)
+    }
+
+    fn schedules(&self, name: &Bytes, after: &Bytes) -> Result<Vec<SavedSchedule>, Stop> {
+        let view = &*self.view;
+        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        page(index::saved(lookup, after), SavedSchedule::cost)
+    }
+
     fn controls(&self, stream: &Bytes) -> Result<Vec<SavedControl>, Stop> {
         let (view, scope, mut all) = (&*self.view, &self.scope, Vec::new());
         let start = scope.control_key(stream, ControlKind::Consumer, &Bytes::new());
@@ -252,7 +288,7 @@ impl StreamView {
             let (key, record) = pair?;
             match record::parse_key(&key) {
                 Some(Place::Control(of, kind, name)) if of == *stream => {
-                    all.push(for_backup(SavedControl { kind, name, record }));
+                    all.extend(for_backup(SavedControl { kind, name, record }));
                 }
                 _ => break,
             }

@@ -4,6 +4,9 @@
 //! joins. A control that waits for a time has a timer on the leader, which
 //! [`StreamEffect::ControlDue`] starts. The leader then proposes `Wake` or `Advance`.
 //!
+//! By the rules of format 6, schedules are in the engine only, and those of a stream share one control
+//! and one timer (see `index.rs`). An older schedule moves there when it next changes or advances.
+//!
 //! - **STREAM-15** No message is assigned while its consumer is paused, or while that would exceed
 //!   the limit of messages in progress.
 //! - **STREAM-16** In no period do the programs of a consumer receive more messages than its rate
@@ -12,12 +15,17 @@
 //!   few seconds beyond one period.
 //! - **SCHEDULE-1** A schedule publishes at most one message for a time. The message is appended in
 //!   the entry that marks the time as used.
-//! - **SCHEDULE-2** An occurrence is left out only by the schedule's `missed` or `overlap`.
+//! - **SCHEDULE-2** An occurrence is left out only by the schedule's `missed`, `overlap` or pause.
+//! - **SCHEDULE-3** The time that a schedule of the index waits for other schedules is no outage, up
+//!   to an hour.
+//! - **SCHEDULE-4** A paused schedule publishes only when a client runs it.
 
 mod commands;
 pub(crate) mod delivery_limits;
-mod read;
+pub(crate) mod index;
+pub(crate) mod read;
 pub(crate) mod schedule;
+mod schedule_commands;
 
 use std::collections::BTreeMap;
 
@@ -26,18 +34,25 @@ use atoll_base::codec::DecodeError;
 use bytes::Bytes;
 
 use self::delivery_limits::DeliveryLimits;
+use self::index::ScheduleIndex;
 use self::schedule::ScheduleState;
 use super::consumers::consumer::Consumer;
 #[cfg(doc)]
 use crate::effect::StreamEffect;
 use crate::limits::ITEM_BYTES;
+use crate::shares::User;
+
+static NO_NAME: Bytes = Bytes::new();
 
 /// The controls of one stream.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Controls {
     /// Only those that are paused or have a limit.
     pub(super) consumers: BTreeMap<Bytes, DeliveryLimits>,
+    /// The schedules that were last stored by the rules of format 5.
     pub(super) schedules: BTreeMap<Bytes, ScheduleState>,
+    /// All other schedules, if there are any.
+    pub(super) index: Option<Box<ScheduleIndex>>,
 }
 
 impl Controls {
@@ -57,23 +72,34 @@ impl Controls {
 
     pub(super) fn names(&self) -> impl Iterator<Item = (ControlKind, &Bytes)> {
         let consumers = self.consumers.keys().map(|name| (ControlKind::Consumer, name));
-        consumers.chain(self.schedules.keys().map(|name| (ControlKind::Schedule, name)))
+        let schedules = self.schedules.keys().map(|name| (ControlKind::Schedule, name));
+        let index = self.index.iter().map(|_| (ControlKind::ScheduleIndex, &NO_NAME));
+        consumers.chain(schedules).chain(index)
     }
 
     /// About the bytes that they take in memory.
     pub(super) fn bytes(&self) -> u64 {
         let consumers = self.consumers.keys().map(|name| name.len() as u64 + ITEM_BYTES);
-        consumers.sum::<u64>() + self.schedule_bytes()
+        consumers.chain(self.schedules.values().map(|it| it.schedule.cost())).sum()
     }
 
+    /// The cost of all its schedules.
     fn schedule_bytes(&self) -> u64 {
-        self.schedules.values().map(|it| it.schedule.cost()).sum()
+        let in_memory: u64 = self.schedules.values().map(|it| it.schedule.cost()).sum();
+        in_memory + self.index.as_ref().map_or(0, |it| it.totals.bytes)
+    }
+
+    fn schedule_bytes_of(&self, user: &User) -> u64 {
+        let own = self.schedules.values().filter(|it| it.owner.as_ref() == Some(user));
+        let in_index = self.index.as_ref().and_then(|it| it.totals.bytes_by_user.get(user));
+        own.map(|it| it.schedule.cost()).chain(in_index.copied()).sum()
     }
 
     pub(super) fn record(&self, kind: ControlKind, name: &[u8]) -> Option<Vec<u8>> {
         match kind {
             ControlKind::Consumer => self.consumers.get(name).map(DeliveryLimits::encode),
             ControlKind::Schedule => self.schedules.get(name).map(ScheduleState::encode),
+            ControlKind::ScheduleIndex => self.index.as_deref().map(ScheduleIndex::encode),
         }
     }
 
@@ -92,17 +118,21 @@ impl Controls {
             ControlKind::Schedule => {
                 _ = self.schedules.insert(name, ScheduleState::decode(&record)?)
             }
+            ControlKind::ScheduleIndex => {
+                self.index = Some(Box::new(ScheduleIndex::decode(&record)?))
+            }
         }
         Ok(())
     }
 }
 
 /// Leaves out the owner of a schedule, so that a cluster with an earlier format can restore it.
-pub(super) fn for_backup(mut saved: SavedControl) -> SavedControl {
+/// An index is not saved, because a restore builds it again.
+pub(super) fn for_backup(mut saved: SavedControl) -> Option<SavedControl> {
     if saved.kind == ControlKind::Schedule
         && let Ok(state) = ScheduleState::decode(&saved.record)
     {
         saved.record = ScheduleState { owner: None, ..state }.encode().into();
     }
-    saved
+    Some(saved).filter(|it| it.kind != ControlKind::ScheduleIndex)
 }

@@ -195,6 +195,9 @@ impl StreamTable {
             *budget = 0;
             return Ok(false);
         }
+        if self.delete_dropped_schedules(name, budget, step)? {
+            return Ok(false);
+        }
         self.expire_consumers(name, budget, step);
         self.expire_messages(name, budget, step)?;
         let has_advanced_all = self.advance_consumers(name, budget, deferred_budget, step)?;

@@ -155,7 +155,8 @@ pub(crate) fn parse_key(bytes: &[u8]) -> Option<Place> {
                 keys::WORKER => Place::Worker(stream, consumer, r.u64()?),
                 keys::OPEN => Place::Open(stream, consumer, r.u64()?),
                 keys::CONTROL => {
-                    let kinds = [ControlKind::Consumer, ControlKind::Schedule];
+                    let kinds =
+                        [ControlKind::Consumer, ControlKind::Schedule, ControlKind::ScheduleIndex];
                     Place::Control(stream, *kinds.get(usize::from(r.u8()?))?, consumer)
                 }
                 _ => return None,

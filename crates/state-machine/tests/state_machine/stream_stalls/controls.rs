@@ -1,5 +1,7 @@
 //! Pauses, limits and schedules. One replica restarts after every entry, so all of it is stored.
 
+mod schedule_index;
+
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -8,6 +10,8 @@ use atoll_api::control_op::{Advance, ControlId, ControlKind, ControlOp};
 use atoll_api::schedule::{Missed, Occurrence, Overlap, Schedule};
 use atoll_api::{Expiry, WorkerReport, WorkerState};
 use atoll_base::codec::Writer;
+use atoll_state_machine::stream::ScheduleState;
+use atoll_storage::Engine;
 
 use super::*;
 
@@ -74,8 +78,7 @@ impl Shard {
 
     /// The command that publishes an occurrence for the present time.
     fn advance(&self) -> ControlOp {
-        let id = ControlId { stream: JOBS, kind: ControlKind::Schedule, name: A };
-        let state = self.steady.state_machine.schedule(&id).unwrap();
+        let state = self.schedule_state();
         let (mut unused, occurrence) =
             (state.unused.clone(), Occurrence::new(self.now, "now".into()));
         unused.pass(self.now, false, self.now);
@@ -85,9 +88,13 @@ impl Shard {
     }
 
     fn published_and_skipped(&self) -> (u64, u64) {
-        let controls =
-            self.steady.state_machine.controls(&JOBS, None, Timestamp(self.now)).unwrap();
-        (controls.schedules[0].published, controls.schedules[0].skipped)
+        let state = self.schedule_state();
+        (state.published, state.skipped)
+    }
+
+    fn schedule_state(&self) -> ScheduleState {
+        let view = self.steady.engine.view();
+        self.steady.state_machine.read_schedule(&*view, &JOBS, &A).unwrap().unwrap()
     }
 }
 
