@@ -12,7 +12,16 @@ use crate::message::DELAY_MS_MAX;
 pub const LAPSE_AFTER_MS: u64 = 2000;
 /// For this long after it has sent a reservation that is accepted, a worker may start deliveries that
 /// count against a rate. The rest of [`LAPSE_AFTER_MS`] allows for clocks that drift.
-pub const RESERVATION_VALID_MS: u64 = 1500;
+const RESERVATION_VALID_MS: u64 = 1500;
+/// Each further reservation of one delivery doubles both times for it, up to so many times.
+pub const RESERVATION_REPEATS_MAX: u8 = 16;
+
+/// How long after its last reservation a worker may start a delivery that it has reserved so often.
+#[must_use]
+pub fn reservation_valid_for(accepted: u32) -> Duration {
+    let repeats = accepted.saturating_sub(1).min(RESERVATION_REPEATS_MAX.into());
+    Duration::from_millis(RESERVATION_VALID_MS << repeats)
+}
 
 /// The largest value of a limit.
 const LIMIT_MAX: u64 = 1_000_000_000;

@@ -48,8 +48,6 @@ const RESPONSE_BYTES: u32 = 1 << 20;
 const RESERVED_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most unacknowledged messages that a shard allows a worker.
 const PREFETCH_MAX: u64 = 1024;
-/// A delivery that was reserved twice does not lapse, so a worker with a slow link can start it.
-const RESERVATIONS_MAX: u32 = 2;
 
 /// Configures a [`Consumer`].
 #[derive(Clone)]
@@ -519,9 +517,8 @@ impl Consumer {
             if !is_lost() {
                 self.isolation.admit(given, waits_since).await;
             }
-            let may_exceed_rate = given.is_rate_limited
-                && *reservations_sent < RESERVATIONS_MAX
-                && membership.may_have_lapsed();
+            let may_exceed_rate =
+                given.is_rate_limited && membership.may_have_lapsed(*reservations_sent);
             if is_lost() {
                 self.first = None;
             } else if !may_exceed_rate

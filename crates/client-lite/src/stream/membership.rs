@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_api::consumer_control::RESERVATION_VALID_MS;
+use atoll_api::consumer_control::reservation_valid_for;
 use atoll_api::{StreamOp, Token, Worker, WorkerReport, WorkerState};
 use atoll_base::{Code, Failure, Retry};
 use bytes::Bytes;
@@ -189,9 +189,9 @@ impl Membership {
         tokio::spawn(Arc::clone(self).report_started());
     }
 
-    /// Whether deliveries may have stopped counting against the consumer's rate (STREAM-17).
-    pub(super) fn may_have_lapsed(&self) -> bool {
-        let valid_for = Duration::from_millis(RESERVATION_VALID_MS);
+    /// Whether a delivery with so many reservations may have stopped counting against the rate (STREAM-17).
+    pub(super) fn may_have_lapsed(&self, reservations: u32) -> bool {
+        let valid_for = reservation_valid_for(reservations);
         self.reports && self.reserved_at().is_none_or(|at| at.elapsed() >= valid_for)
     }
 

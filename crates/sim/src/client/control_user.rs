@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_api::consumer_control::{ConsumerLimits, RESERVATION_VALID_MS};
+use atoll_api::consumer_control::{ConsumerLimits, reservation_valid_for};
 use atoll_api::control_op::{ControlOp, ScheduleRange};
 use atoll_api::schedule::{DUE_HEADER, SCHEDULE_HEADER, Schedule};
 use atoll_api::{
@@ -61,6 +61,8 @@ enum Stage {
     Refill,
     /// The first worker has been dead since this time.
     AwaitPace(Time),
+    /// Ends a late pause. The pace is then measured anew.
+    ResumePace,
     Delete,
     Done,
 }
@@ -100,13 +102,17 @@ struct Member {
     fetched: VecDeque<Delivery>,
     after: Token,
     reports: u64,
-    /// Until then it may start deliveries without another reservation.
-    reserved_until: Time,
-    /// The reservations since its last fetch.
+    /// When it has sent its last accepted reservation.
+    reserved_at: Option<Time>,
+    /// The accepted reservations of its first fetched delivery.
     reservations: u32,
 }
 
 impl Member {
+    fn may_start(&self, now: Time) -> bool {
+        self.reserved_at.is_some_and(|at| now.since(at) < reservation_valid_for(self.reservations))
+    }
+
     fn report(
         &mut self,
         stream: Bytes,
@@ -196,7 +202,7 @@ impl ControlUser {
                 counts_only: true,
                 without_deferred: true,
             }),
-            Stage::Resume => control(ControlOp::Resume),
+            Stage::Resume | Stage::ResumePace => control(ControlOp::Resume),
             Stage::Second(step) => self.second_request(step),
             Stage::AwaitProgress(_) | Stage::ReadSkipped | Stage::AwaitPace(_) => {
                 read_controls(stream, NAME)
@@ -286,11 +292,11 @@ impl ControlUser {
                 Stage::LimitPace
             }
             (Stage::LimitPace, _) => Stage::Refill,
-            (Stage::Refill, _) => Stage::AwaitPace(ctx.fabric.now()),
+            (Stage::Refill | Stage::ResumePace, _) => Stage::AwaitPace(ctx.fabric.now()),
             (Stage::AwaitPace(since), ResponseBody::Stream(StreamQueryResponse::Controls(it))) => {
                 // A pause that has timed out may have been applied by now.
                 let is_paused = it.consumers.iter().any(|it| it.is_paused);
-                if is_paused { Stage::Delete } else { self.await_pace(since, ctx) }
+                if is_paused { Stage::ResumePace } else { self.await_pace(since, ctx) }
             }
             (Stage::Delete, _) => Stage::Done,
             (stage, _) => stage,
@@ -373,8 +379,9 @@ impl ControlUser {
                     StreamQuery::Deliveries { stream, consumer, worker, after: member.after };
                 return Some(RequestBody::Stream(query));
             }
-            Work::Start if ctx.fabric.now() < member.reserved_until => {
+            Work::Start if member.may_start(ctx.fabric.now()) => {
                 let delivery = member.fetched.pop_front()?;
+                member.reservations = 0;
                 ctx.record
                     .note(self.received.on_received(delivery.message.offset, ctx.fabric.now()));
                 member.work =
@@ -384,7 +391,6 @@ impl ControlUser {
             Work::Start | Work::Reserve(_) => {
                 let token = member.fetched.front()?.token;
                 member.work = Work::Reserve(ctx.fabric.now());
-                member.reservations += 1;
                 member.report(stream, worker, Token(0), WorkerState::Reserving(token))
             }
             Work::Report(delivery) => {
@@ -431,11 +437,13 @@ impl ControlUser {
                 Work::Start
             }
             (Work::Reserve(sent_at), Ok(_)) => {
-                member.reserved_until = sent_at.after(Duration::from_millis(RESERVATION_VALID_MS));
+                member.reserved_at = Some(sent_at);
+                member.reservations += 1;
                 Work::Start
             }
             (Work::Reserve(_), Err(it)) if it.code == Code::PreconditionFailed => {
                 member.fetched.pop_front();
+                member.reservations = 0;
                 Work::Start
             }
             (Work::Report(delivery), Ok(_)) => Work::Ack(delivery),
@@ -446,7 +454,6 @@ impl ControlUser {
         };
         if matches!(member.work, Work::Start) && member.fetched.is_empty() {
             member.work = Work::Fetch;
-            member.reservations = 0;
         }
     }
 
@@ -454,10 +461,7 @@ impl ControlUser {
         let request = match (slot, self.stage) {
             (0, _) => self.operator_request(),
             (_, Stage::Delete | Stage::Done) => return,
-            // A delivery that was reserved twice does not lapse.
-            (1, Stage::AwaitPace(_)) if self.members[slot].reservations < 2 => {
-                return self.crash(slot);
-            }
+            (1, Stage::AwaitPace(_)) => return self.crash(slot),
             // A worker joins only a consumer that has its limits.
             (_, Stage::Create | Stage::Limit) => None,
             _ => self.worker_request(slot, ctx),

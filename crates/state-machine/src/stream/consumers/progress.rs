@@ -7,6 +7,7 @@
 //! counts no failure and becomes a *suspect*. A worker *reserves* a suspect before its program gets
 //! it, so that the next crash does count.
 
+use atoll_api::consumer_control::RESERVATION_REPEATS_MAX;
 use atoll_api::{Token, WorkerReport, WorkerState};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Term, Timestamp, injected_bug};
@@ -40,8 +41,8 @@ pub(crate) struct Silence {
     pub(crate) may_lapse: bool,
     /// The number of the report with its last accepted reservation.
     pub(crate) reservation: u64,
-    /// Nothing lapses while this delivery is unreported.
-    pub(crate) reserved_twice: Token,
+    /// How often it had reserved the same delivery before.
+    pub(crate) repeats: u8,
 }
 
 impl Silence {
@@ -52,13 +53,13 @@ impl Silence {
         doublings: 0,
         may_lapse: false,
         reservation: 0,
-        reserved_twice: Token(0),
+        repeats: 0,
     };
 
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.optional(self.deadline, |w, (at, term)| w.varint(at.0).varint(term.0));
         w.varint(self.lapsed.0).varint(self.may_start_until.0).u8(self.doublings);
-        w.u8(u8::from(self.may_lapse)).varint(self.reservation).varint(self.reserved_twice.0);
+        w.u8(u8::from(self.may_lapse)).varint(self.reservation).u8(self.repeats);
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -71,7 +72,7 @@ impl Silence {
             doublings: r.u8("doublings of a wait")?,
             may_lapse: r.bool("whether deliveries may lapse")?,
             reservation: r.varint("number of a reservation")?,
-            reserved_twice: Token(r.varint("token that was reserved twice")?),
+            repeats: r.u8("repeats of a reservation")?.min(RESERVATION_REPEATS_MAX),
         })
     }
 }
@@ -102,6 +103,13 @@ impl Progress {
         if report.started > self.started {
             self.silence.doublings = self.silence.doublings.saturating_sub(1);
         }
+        // The worker counts its reservations even while the consumer has no rate.
+        if let WorkerState::Reserving(token) = report.state
+            && self.silence.may_lapse
+        {
+            self.silence.repeats = self.repeats_after(token, report.number);
+            self.silence.reservation = self.silence.reservation.max(report.number);
+        }
         self.started = self.started.max(report.started);
         self.reserved = self.reserved.max(self.started);
         if let WorkerState::Reserving(token) = report.state {
@@ -110,6 +118,15 @@ impl Progress {
         if report.number > self.report {
             (self.report, self.is_busy) = (report.number, report.state == WorkerState::Busy);
         }
+    }
+
+    /// [`Silence::repeats`] once the reservation with this number is accepted. A copy adds none.
+    pub(crate) fn repeats_after(&self, token: Token, number: u64) -> u8 {
+        if token > self.reserved {
+            return 0;
+        }
+        let is_new = number > self.silence.reservation;
+        (self.silence.repeats + u8::from(is_new)).min(RESERVATION_REPEATS_MAX)
     }
 
     pub(crate) fn at_crash(&self, token: Token, is_suspect: bool) -> AtCrash {
@@ -137,7 +154,7 @@ mod tests {
             doublings: 2,
             may_lapse: true,
             reservation: 6,
-            reserved_twice: Token(7),
+            repeats: 7,
         };
         let mut w = Writer::default();
         silence.encode(&mut w);

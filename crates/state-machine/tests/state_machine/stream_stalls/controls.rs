@@ -261,16 +261,21 @@ fn delivery_of_a_released_worker_does_not_lapse() {
 }
 
 #[test]
-fn delivery_that_was_reserved_twice_does_not_lapse() {
-    // The number 1 makes the second reservation a copy of the first.
-    for (number, held) in [(1, 2), (2, 1)] {
+fn each_further_reservation_of_a_delivery_doubles_the_wait() {
+    // A reservation with the same number is a copy.
+    for (numbers, wait_ms) in [([1, 1, 1, 1], 2000), ([1, 2, 1, 2], 4000), ([1, 2, 3, 4], 16_000)] {
         let (mut shard, reservation) = paced_queue();
-        shard.run(reservation.clone()).unwrap();
         let StreamOp::Report(report) = reservation else { panic!("it is a report") };
-        shard.run(StreamOp::Report(WorkerReport { number, ..report })).unwrap();
+        for number in numbers {
+            shard.run(StreamOp::Report(WorkerReport { number, ..report.clone() })).unwrap();
+        }
+        let valid_for = atoll_api::consumer_control::reservation_valid_for(numbers[3] as u32);
+        assert_eq!(valid_for, Duration::from_millis(wait_ms / 4 * 3));
         shard.join_with_lapses(Worker { number: 2, ..WORKER });
-        shard.held_after_wake(START + 60_000);
-        assert_eq!(shard.status().info.consumers[0].held, held);
+        for (after_ms, held) in [(wait_ms - 200, 1), (wait_ms, 1), (wait_ms + 101, 2)] {
+            shard.held_after_wake(START + after_ms);
+            assert_eq!(shard.status().info.consumers[0].held, held, "after {after_ms} ms");
+        }
     }
 }
 

@@ -6,7 +6,8 @@
 //!
 //! A worker starts a delivery only shortly after a reservation, before anything can lapse. The
 //! reservation of a lapsed delivery needs room in the rate. So a worker that returns causes no burst.
-//! If the confirmation comes too late, the worker reserves the delivery again. It then does not lapse.
+//! If the confirmation comes too late, the worker reserves the delivery again. Each repeat is valid
+//! twice as long, and doubles the wait. So a dead worker holds up the rate in proportion to its slowness.
 
 use atoll_api::consumer_control::LAPSE_AFTER_MS;
 use atoll_api::{Token, WorkerReport};
@@ -36,14 +37,16 @@ impl Member {
     /// The deliveries that may lapse. Idle workers can take those that wait at a busy one.
     fn awaited(&self) -> impl Iterator<Item = Token> {
         let last = if self.progress.is_busy { self.progress.reserved } else { Token(u64::MAX) };
-        let Silence { may_lapse, reserved_twice, .. } = self.progress.silence;
-        self.unreported()
-            .take_while(move |token| may_lapse && *token != reserved_twice && *token <= last)
+        let may_lapse = self.progress.silence.may_lapse;
+        self.unreported().take_while(move |token| may_lapse && *token <= last)
     }
 
     /// The deadline of a wait for its report that begins now.
     fn deadline_from(&self, now: Timestamp) -> Timestamp {
-        let wait_ms = LAPSE_AFTER_MS << self.progress.silence.doublings.min(DOUBLINGS_MAX);
+        let Silence { doublings, repeats, .. } = self.progress.silence;
+        let is_reserved = self.unreported().next().is_some_and(|it| it <= self.progress.reserved);
+        let repeats = if is_reserved { repeats } else { 0 };
+        let wait_ms = LAPSE_AFTER_MS << repeats.max(doublings.min(DOUBLINGS_MAX));
         Timestamp(now.0.saturating_add(wait_ms))
     }
 }
@@ -126,13 +129,10 @@ impl Consumer {
                 return false;
             }
         }
-        if was_reserved && !is_copy {
-            silence.reserved_twice = token;
-        }
-        silence.reservation = silence.reservation.max(report.number);
         // A worker that reports its deliveries as started in advance starts no others.
         if report.started < token {
-            silence.may_start_until = Timestamp(now.0.saturating_add(LAPSE_AFTER_MS));
+            let valid_ms = LAPSE_AFTER_MS << progress.repeats_after(token, report.number);
+            silence.may_start_until = Timestamp(now.0.saturating_add(valid_ms));
         }
         self.set_silence(place, silence);
         true
