@@ -32,6 +32,7 @@ impl HttpRoute {
             "/api/cluster" | "/api/watch" => Self { is_view: true, ..user },
             "/api/keys" | "/api/key" | "/api/history" | "/api/edit" | "/api/locks" => user,
             "/api/streams" | "/api/messages" | "/api/redrive" => user,
+            "/api/queue" | "/api/queue-action" => user,
             "/api/activity" | "/api/close-client" => user,
             "/api/usage" | "/api/prefixes" | "/api/readable" => user,
             "/api/jobs" => Self { right: HttpRight::Root, is_view: false },

@@ -2,7 +2,8 @@
 
 import { repeat, request } from './api.js';
 import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
-import { messages, streamLink } from './messages.js';
+import { link, messages } from './messages.js';
+import { queue } from './queue.js';
 
 const PARTIAL = 'Only the first 10,000 keys were searched for locks of etcd clients. Enter a prefix.';
 
@@ -14,7 +15,7 @@ const poll = (tab, toRows, empty, showMore) => (selection, signal, onError) => {
     const text = JSON.stringify(rows, (key, value) => (key === 'session_age_ms' ? coarseAge(value) : value));
     if (shown !== text) {
       showRows(tab, rows.flatMap((row) => toRows(row, selection)));
-      showMore?.(rows);
+      showMore?.(rows, selection);
     }
     shown = text;
     showNext(next);
@@ -29,9 +30,9 @@ export const jobs = poll('jobs', jobRows, 'No MapReduce jobs. Try: atoll job run
 
 export function streams(selection, ...rest) {
   byId('stream-list').hidden = Boolean(selection.stream);
-  byId('stream').hidden = !selection.stream;
-  byId('schedules').hidden = true;
-  (selection.stream ? messages : streamList)(selection, ...rest);
+  byId('stream').hidden = !selection.stream || Boolean(selection.show);
+  byId('schedules').hidden = byId('queue').hidden = true;
+  (selection.show ? queue : selection.stream ? messages : streamList)(selection, ...rest);
 }
 
 function lines(texts, total = 0) {
@@ -61,11 +62,12 @@ function lockRows(lock) {
   ]];
 }
 
-function streamRows({ name, messages: count, bytes, consumers }, { keyspace }) {
+function streamRows({ name, messages: count, bytes, consumers, dead }, { keyspace }) {
   return (consumers.length ? consumers : [{}]).map((c) => [
-    cell(streamLink(keyspace, name), 'data'), cell(count, 'number'), cell(size(bytes), 'number'), cell(c.name, 'data'),
+    cell(link(name, { keyspace, stream: name }), 'data'), cell(count, 'number'), cell(size(bytes), 'number'),
+    cell(c.name && link(c.name, { keyspace, stream: name, consumer: c.name, show: 'jobs' }), 'data'),
     ...[c.workers, c.backlog, c.held, c.failures].map((number) => cell(number, 'number')),
-    lines(consumerState(c)),
+    lines([...consumerState(c), dead && `dead letters in the stream: ${dead}`]),
   ]);
 }
 
@@ -86,13 +88,14 @@ function consumerState({ control, backlog, workers }) {
   ];
 }
 
-function showSchedules(all) {
+function showSchedules(all, { keyspace }) {
   const rows = all.flatMap(({ name, schedules, schedule_count: count }) => schedules.map((it, at) => [
-    cell(name, 'data'), cell(it.name, 'data'), cell(it.when, 'text'), cell(it.next[0]),
+    cell(link(name, { keyspace, stream: name, show: 'schedules' }), 'data'),
+    cell(it.name, 'data'), cell(it.when, 'text'), cell(it.paused ? 'paused' : it.next[0]),
     cell(it.published, 'number'), cell(it.skipped, 'number'),
     lines([
       it.problem && `can't publish: ${it.problem}`,
-      at + 1 === schedules.length && count > at + 1 && `${count - at - 1} more schedules: see atoll stream info`,
+      at + 1 === schedules.length && count > at + 1 && `${count - at - 1} more schedules`,
     ]),
   ]));
   byId('schedules').hidden = rows.length === 0;

@@ -5,11 +5,9 @@ import { byId, cell, element, setText, showNext, showRows, size } from './dom.js
 
 let view; // { selection, signal, onError } of the open stream
 
-const address = (params) => `#streams?${new URLSearchParams(params)}`;
+export const address = (params) => `#streams?${new URLSearchParams(params)}`;
 
-export function streamLink(keyspace, stream) {
-  return Object.assign(element('a', stream), { href: address({ keyspace, stream }) });
-}
+export const link = (text, params) => Object.assign(element('a', text), { href: address(params) });
 
 export function messages(selection, signal, onError) {
   const { keyspace, stream } = selection;
@@ -19,6 +17,7 @@ export function messages(selection, signal, onError) {
   setText('stream-name', home);
   setText('other-messages', home === stream ? 'Dead letters' : 'Messages');
   byId('other-messages').href = address({ keyspace, stream: home === stream ? `${home}.dead` : home });
+  for (const show of ['jobs', 'schedules']) byId(`to-${show}`).href = address({ keyspace, stream: home, show });
   byId('messages-rows').replaceChildren();
   byId('redrive').hidden = byId('last-page').hidden = true;
   load();
@@ -29,12 +28,12 @@ async function load(notice = '') {
   const isDead = home !== selection.stream;
   setText('redrive', 'Redrive all');
   try {
-    const { rows, next, last } = await request('messages', selection, signal);
+    const { rows, next, last, dead } = await request('messages', selection, signal);
     showRows('messages', rows.map(messageRow));
     showNext(next);
     Object.assign(byId('last-page'), { hidden: !last, href: address({ ...selection, from: last }) });
     byId('redrive').hidden = !isDead || !rows.length;
-    setText('notice', notice || (rows.length ? '' : isDead ? 'No dead letters.' : 'No messages.'));
+    setText('notice', notice || (rows.length ? '' : isDead ? 'No dead letters.' : `No messages. Dead letters: ${dead}.`));
   } catch (error) {
     if (!signal.aborted) onError(error);
   }

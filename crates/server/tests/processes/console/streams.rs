@@ -22,7 +22,7 @@ async fn add_dead_letter(client: &Client, name: &'static str) {
     let headers = vec![(MARKUP.into(), "1".into())];
     stream.publish(NewMessage { subject, headers, body, ..Default::default() }).await.unwrap();
     let mut worker = stream.consumer("sender").tries(1).start().await.unwrap();
-    worker.next().await.unwrap().unwrap().nak(None).await.unwrap();
+    worker.next().await.unwrap().unwrap().nak_with_reason(None, MARKUP).await.unwrap();
     worker.close().await.unwrap();
 }
 
@@ -33,7 +33,7 @@ async fn page_shows_dead_letters_as_text_and_redrives_them() {
     add_dead_letter(&dev.client().await, MARKUP).await;
     page.open(&format!("http://{}/#streams", dev.console));
     page.press_on("#streams-rows a", ENTER).await;
-    page.shows("#notice", "No messages").await;
+    page.shows("#notice", "No messages. Dead letters: 1").await;
     page.shows("#stream-name", MARKUP).await;
     page.press_on("#other-messages", ENTER).await;
     let rows = page.shows("#messages-rows", r"<script>alert(2)</script>\x00").await;
@@ -58,7 +58,8 @@ async fn messages_have_pages_and_the_permissions_of_their_stream() {
     };
     let (_, login) = post("", "login", json!({ "user": "app", "password": PASSWORD }));
     let send = |route: &str, stream: &str, from: &Value| {
-        let body = json!({ "keyspace": "default", "stream": stream, "from": from });
+        let mut body = json!({ "keyspace": "default", "stream": stream, "from": from });
+        body["action"] = json!("purge");
         post(login["token"].as_str().unwrap(), route, body)
     };
     let start = &json!("");
@@ -66,6 +67,8 @@ async fn messages_have_pages_and_the_permissions_of_their_stream() {
         add_dead_letter(&root, name).await;
         let dead = format!("{name}.dead");
         assert_eq!([name, &dead].map(|it| send("messages", it, start).0), [read; 2], "{name}");
+        assert_eq!(send("queue", name, &Value::Null).0, read, "{name}");
+        assert_eq!(send("queue-action", name, start).0, redriven, "{name}");
         assert_eq!(send("redrive", name, start).0, redriven, "{name}");
         let left = root.stream(dead).status().await.unwrap().messages;
         assert_eq!(left, u64::from(redriven != 200), "{name}");
@@ -122,4 +125,36 @@ async fn page_shows_why_a_consumer_waits_and_the_schedules() {
     stream.pause("sender").await.unwrap();
     page.shows("#streams-rows", "paused").await;
     page.audit("schedules");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_shows_why_a_job_failed_retries_it_and_pauses_a_schedule() {
+    let Some(page) = Browser::start().await else { return };
+    let dev = DevCluster::start(1).await;
+    let client = dev.client().await;
+    add_dead_letter(&client, "mail").await;
+    page.open(&format!("http://{}/#streams", dev.console));
+    page.shows("#streams-rows", "dead letters in the stream: 1").await;
+    page.press_on("#streams-rows [data-label=Consumer] a", ENTER).await;
+    page.shows("#queue-links", "1 dead").await;
+    page.shows("#queue-rows [data-label='Last error']", MARKUP).await;
+    assert_eq!(page.script("return document.querySelector('body img, body script')"), json!(null));
+    page.audit("queue");
+    page.press_on("#queue-rows button", &ENTER.repeat(2)).await;
+    page.shows("#notice", "Job 2 is due now").await;
+    page.press_on("#queue-links a", ENTER).await;
+    page.press_on("#queue-rows button", &ENTER.repeat(2)).await;
+    page.shows("#notice", "Job 2 is cancelled").await;
+
+    let stream = client.stream("mail");
+    let yearly = Schedule::cron("0 0 1 1 *", "UTC", NewMessage::default());
+    let calls = (100..=200).map(|n| stream.set_schedule(format!("s{n}"), yearly.clone()));
+    futures_util::future::try_join_all(calls).await.unwrap();
+    page.open(&format!("http://{}/#streams?stream=mail&show=schedules", dev.console));
+    page.shows("#queue-name", "Schedules of mail (101)").await;
+    page.script("document.getElementById('next').click()");
+    page.shows("#queue-rows", "s200").await;
+    page.press_on("#queue-rows button", &ENTER.repeat(2)).await;
+    page.shows("#queue-rows", "paused").await;
+    assert!(stream.schedule("s200").await.unwrap().unwrap().is_paused);
 }

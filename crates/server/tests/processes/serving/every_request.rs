@@ -106,7 +106,7 @@ impl Node {
                 let (line, headers) = (request_line.clone(), self.console_headers(user));
                 let body = json!({
                     "keyspace": "default", "key": "k", "stream": "s", "mod_revision": "0",
-                    "change": { "text": "v" },
+                    "change": { "text": "v" }, "action": { "run_schedule": "n" },
                 });
                 let send = move || http_json(&address, &line, &headers, &body);
                 let response = tokio::task::spawn_blocking(send).await.expect("no panic");

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
+use super::queue::count_dead_letters;
 use super::{ConsoleUser, Live};
 
 /// The schedules of a stream that the list shows.
@@ -30,9 +31,11 @@ pub(super) async fn streams(
     let streams = range.streams(PAGE_ROWS + 1).await?;
     let mut rows = Vec::new();
     for stream in streams.iter().take(PAGE_ROWS) {
-        match tokio::try_join!(stream.counts(), stream.controls()) {
-            Ok(((status, _), controls)) => {
-                rows.push(stream_json(stream.name(), &status, &controls))
+        match tokio::try_join!(stream.counts(), stream.controls(), count_dead_letters(stream)) {
+            Ok(((status, _), controls, dead)) => {
+                let mut row = stream_json(stream.name(), &status, &controls);
+                row["dead"] = json!(dead);
+                rows.push(row);
             }
             // Deleted since it was listed.
             Err(failure) if failure.code == Code::NotFound => {}
@@ -62,6 +65,7 @@ fn stream_json(
 ) -> Value {
     let schedule = |status: &ScheduleStatus| {
         let mut object = schedule_json(status);
+        object["paused"] = status.is_paused.into();
         object["name"] = escape(&status.name).into();
         object
     };

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::error::ApiError;
 use super::escape::{preview, unescape};
 use super::keys::PAGE_ROWS;
+use super::queue::count_dead_letters;
 use super::{ConsoleUser, Live};
 
 /// The headers of a message that a list shows.
@@ -80,7 +81,8 @@ pub(super) async fn list(
             return Ok(Json(json!({ "rows": rows, "next": next, "last": last })));
         }
     }
-    Ok(Json(json!({ "rows": rows })))
+    let dead = count_dead_letters(&stream).await?;
+    Ok(Json(json!({ "rows": rows, "dead": dead })))
 }
 
 /// Finds the first offset from which all messages fit into a page. Offsets may have gaps of any size.

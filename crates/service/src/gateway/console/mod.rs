@@ -15,6 +15,7 @@ mod live;
 mod locks;
 mod messages;
 mod plot;
+mod queue;
 mod sample;
 mod usage;
 mod user;
@@ -60,6 +61,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/main.js", SCRIPT, include_str!("../../../console/main.js")),
     ("/console/messages.js", SCRIPT, include_str!("../../../console/messages.js")),
     ("/console/plots.js", SCRIPT, include_str!("../../../console/plots.js")),
+    ("/console/queue.js", SCRIPT, include_str!("../../../console/queue.js")),
     ("/console/usage.js", SCRIPT, include_str!("../../../console/usage.js")),
     ("/console/watch.js", SCRIPT, include_str!("../../../console/watch.js")),
 ];
@@ -81,6 +83,8 @@ pub(crate) fn routes(live: Arc<Live>) -> Router {
         .route("/api/streams", post(lists::streams))
         .route("/api/messages", post(messages::list))
         .route("/api/redrive", post(messages::redrive))
+        .route("/api/queue", post(queue::list))
+        .route("/api/queue-action", post(queue::act))
         .route("/api/usage", get(usage::keyspaces))
         .route("/api/prefixes", post(usage::prefixes))
         .route("/api/jobs", get(lists::jobs))

@@ -1,0 +1,43 @@
+// The jobs or the schedules of a stream: #streams?stream=mail&show=dead
+
+import { request } from './api.js';
+import { byId, cell, element, setText, showNext, showRows } from './dom.js';
+import { address, link } from './messages.js';
+
+export function queue(selection, signal, onError) {
+  const fail = (error) => signal.aborted || onError(error);
+
+  async function load(notice) {
+    const page = await request('queue', selection, signal);
+    selection.show = page.show ?? selection.show;
+    history.replaceState(null, '', address(selection));
+    const { from, ...first } = selection;
+    const { links = [], actions = [], rows } = page;
+    setText('queue-name', page.heading);
+    byId('queue-links').replaceChildren(...links.map(([text, to]) => link(text, { ...first, ...to })), ...actions.map(button));
+    byId('queue-titles').replaceChildren(...[...page.titles, 'Actions'].map((it) => element('th', it)));
+    showRows('queue', rows.map((row) => {
+      const last = cell();
+      last.append(...row.actions.map(button));
+      return [...row.cells.map((it) => cell(it, 'data')), last];
+    }));
+    showNext(page.next);
+    byId('queue').hidden = false;
+    setText('notice', notice ?? (rows.length ? '' : 'This page is empty.'));
+  }
+
+  function button([label, action]) {
+    const it = element('button', label);
+    it.onclick = (event) => {
+      if (event.detail > 1) return;
+      if (it.textContent === label) return it.prepend('Confirm: ');
+      it.textContent = label;
+      byId('queue-name').focus();
+      setText('error', '');
+      request('queue-action', { ...selection, action }).then(load).catch(fail);
+    };
+    return it;
+  }
+
+  load().catch(fail);
+}
