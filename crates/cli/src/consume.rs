@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::io::PipeWriter;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::Command;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use tokio::task::{JoinError, JoinSet};
 use super::exit::{Ended, Problem};
 use super::message::{Start, StreamName, print};
 use super::output::{Printer, note};
+use super::stderr_tail::{StderrTail, failure_reason};
 use super::supervised_command::{Held, SupervisedCommand, signals};
 use atoll_text::quantity;
 
@@ -172,7 +174,7 @@ impl ConsumeArgs {
                     if self.command.is_empty() {
                         // Print before spawning the task, to keep the order.
                         self.print(&delivery)?;
-                        tasks.spawn(async move { runner.settle(delivery, 0).await });
+                        tasks.spawn(async move { runner.settle(delivery, 0, &[]).await });
                         continue;
                     }
                     let (sender, replaced) = watch::channel(());
@@ -289,10 +291,18 @@ impl Runner {
             slot = self.slots.acquire().await.ok();
             self.waiting.send_modify(|waiting| *waiting -= 1);
         }
-        let code = self.run_command(&delivery, permit, replaced).await?;
+        let (tail, pipe) =
+            StderrTail::start().map_err(|e| Problem::local("creation of a pipe", &e))?;
+        let code = self.run_command(&delivery, permit, replaced, pipe).await?;
+        // A worker must be able to stop while nobody reads its standard error.
+        let patience = if code.is_some() { self.grace.max(SHORT_GRACE) } else { SHORT_GRACE };
+        let stderr = tokio::select! {
+            stderr = tail.finish() => stderr,
+            () = self.wait_after_stop(patience) => Vec::new(),
+        };
         drop(slot);
         match code {
-            Some(code) => return self.settle(delivery, code).await,
+            Some(code) => return self.settle(delivery, code, &stderr).await,
             None if *self.is_stopping.borrow() => delivery.forget(),
             // Dropping it counts the failure, unless the stream has done so.
             None => drop(delivery),
@@ -307,24 +317,22 @@ impl Runner {
         delivery: &Delivery,
         permit: Option<OwnedSemaphorePermit>,
         mut replaced: watch::Receiver<()>,
+        stderr: PipeWriter,
     ) -> Result<Option<u8>, Problem> {
-        let (mut signals, mut is_stopping) =
-            (self.signals.subscribe(), self.is_stopping.subscribe());
+        let mut signals = self.signals.subscribe();
         let is_lost = delivery.valid_for().is_zero() || replaced.borrow().has_changed();
-        let Some(command) = self.command(delivery).filter(|_| !is_lost && !*is_stopping.borrow())
+        let Some(mut command) =
+            self.command(delivery).filter(|_| !is_lost && !*self.is_stopping.borrow())
         else {
             return Ok(None);
         };
+        command.stderr(stderr);
         let input = delivery.message().body.clone();
         let mut child = SupervisedCommand::start(command, Some(input))?;
-        let is_overdue = async {
-            drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
-            tokio::time::sleep(self.grace).await;
-        };
         let code = tokio::select! {
             code = child.supervise(delivery, &mut signals) => code?,
             Ok(()) = replaced.changed() => None,
-            () = is_overdue => {
+            () = self.wait_after_stop(self.grace) => {
                 child.end(tokio::time::sleep(self.grace.min(SHORT_GRACE))).await;
                 return Ok(None);
             }
@@ -341,6 +349,12 @@ impl Runner {
         }
         child.end(self.grace_period(delivery)).await;
         Ok(None)
+    }
+
+    /// Waits until the worker is stopping, and then for `time`.
+    async fn wait_after_stop(&self, time: Duration) {
+        drop(self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await);
+        tokio::time::sleep(time).await;
     }
 
     /// Ends early if another command waits for this one, since the hold of its message is running.
@@ -382,13 +396,13 @@ impl Runner {
         Some(command)
     }
 
-    async fn settle(&self, delivery: Delivery, code: u8) -> Result<(), Problem> {
+    async fn settle(&self, delivery: Delivery, code: u8, stderr: &[u8]) -> Result<(), Problem> {
         let (stream, offset) = (&self.stream, place(&delivery));
         let settled = match code {
             0 => delivery.ack().await,
             code => {
                 note!("atoll: message {offset} of {stream} failed: exit code {code}");
-                delivery.nak(None).await
+                delivery.nak_with_reason(None, &failure_reason(code, stderr)).await
             }
         };
         match settled {

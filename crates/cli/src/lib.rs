@@ -45,8 +45,11 @@ mod rewind;
 mod semaphore;
 mod set_replicas;
 mod sim;
+mod stderr_tail;
 mod stream;
 mod stream_controls;
+mod stream_jobs;
+mod stream_publish;
 mod subscribe;
 mod supervised_command;
 mod text;
@@ -155,10 +158,11 @@ pub fn run(command: Command, program: fn() -> clap::Command) -> ExitCode {
             .build()
             .map_err(|error| Problem::local("start of the runtime", &error))
             .and_then(|runtime| {
-                let is_backup = matches!(other, Command::Backup(_));
+                let may_block = matches!(other, Command::Backup(_) | Command::Stream(_));
                 let ended = runtime.block_on(dispatch(other));
-                if is_backup {
-                    // After a signal, a request to S3 may block a task for minutes.
+                if may_block {
+                    // After a signal, a request to S3 may block a task for minutes. So may a
+                    // write to a standard error that nobody reads.
                     runtime.shutdown_timeout(std::time::Duration::from_secs(5));
                 }
                 ended

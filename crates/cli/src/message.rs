@@ -1,18 +1,18 @@
 //! Stream selection, parsers of flags and message output for the `stream` commands.
 
 use std::ffi::{OsStr, OsString};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use atoll_client::{Bytes, Code, Failure, Header, Message, Stream, StreamPosition};
 use atoll_state_machine::stream::NAME_BYTES_MAX;
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::connect::DataArgs;
 use super::exit::Problem;
-use super::output::{Format, Printer, stdout_is_terminal};
+use super::output::{Format, Printer, inert_json, stdout_is_terminal};
 use super::text::{Encoding, TextArgs};
 
 /// Selects a stream.
@@ -29,26 +29,47 @@ pub(super) struct StreamName {
 impl StreamName {
     /// The stream with the name as typed, unless only the decoded name exists.
     pub(super) async fn stream(&self) -> Result<Stream, Problem> {
-        let keyspace = self.data.keyspace().await?;
-        let typed = keyspace.stream(Encoding::Plain.decode(&self.name)?);
-        let Some(decoded) = self.decoded(&self.name) else { return Ok(typed) };
-        let decoded = keyspace.stream(decoded);
-        if self.name.len() > NAME_BYTES_MAX {
-            return Ok(decoded);
-        }
-        Ok(match exists(&typed).await? {
-            Some(false) if exists(&decoded).await? == Some(true) => decoded,
-            Some(_) => typed,
-            // A script that encodes its names may have no right to read, or only for those names.
-            None => decoded,
+        let (first, second) = self.candidates().await?;
+        Ok(match second {
+            // A script that encodes its names may have permissions only for the decoded ones.
+            Some(decoded) if exists(&first).await?.is_none() => decoded,
+            _ => first,
         })
     }
 
-    /// The stream for `stream create`. That command has no message, so an encoding can only be meant
-    /// for the name.
+    /// As [`Self::stream`]. If the user may not know which name exists, the decoded one is second.
+    pub(super) async fn candidates(&self) -> Result<(Stream, Option<Stream>), Problem> {
+        let keyspace = self.data.keyspace().await?;
+        let typed = keyspace.stream(Encoding::Plain.decode(&self.name)?);
+        let Some(decoded) = self.decoded(&self.name) else { return Ok((typed, None)) };
+        let decoded = keyspace.stream(decoded);
+        if self.name.len() > NAME_BYTES_MAX {
+            return Ok((decoded, None));
+        }
+        Ok(match exists(&typed).await? {
+            Some(true) => (typed, None),
+            Some(false) => match exists(&decoded).await? {
+                Some(true) => (decoded, None),
+                Some(false) => (typed, None),
+                None => (typed, Some(decoded)),
+            },
+            None => (typed, Some(decoded)),
+        })
+    }
+
+    /// The stream for `stream create`. Scripts encode new names, so one is decoded unless it is an
+    /// ordinary word such as `jobs`, which is valid base64 only by chance.
     pub(super) async fn new_stream(&self) -> Result<Stream, Problem> {
-        let typed = Encoding::Plain.decode(&self.name)?;
-        Ok(self.data.keyspace().await?.stream(self.decoded(&self.name).unwrap_or(typed)))
+        let stream = self.stream().await?;
+        let Some(decoded) = self.decoded(&self.name) else { return Ok(stream) };
+        let is_in_word = |it: &u8| it.is_ascii_lowercase() || it.is_ascii_digit() || *it == b'/';
+        let is_word = self.text.encoding() == Encoding::Base64
+            && self.name.as_encoded_bytes().iter().all(is_in_word)
+            && std::str::from_utf8(&decoded).is_err();
+        if is_word || stream.name()[..] == decoded[..] || exists(&stream).await? == Some(true) {
+            return Ok(stream);
+        }
+        Ok(stream.keyspace().stream(decoded))
     }
 
     /// The name of a consumer or schedule of `stream`, by the same rule. It is always decoded if the
@@ -110,6 +131,10 @@ impl Start {
     }
 }
 
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 pub(super) fn count_limit(text: &str) -> Result<u64, String> {
     limit_or_none(text, text.parse().map_err(|_| "it is not a number".to_owned()))
 }
@@ -161,14 +186,19 @@ pub(super) fn print(
     if message.delay_ms > 0 {
         object["delay_ms"] = json!(message.delay_ms);
     }
-    encoding.put_json(&mut object, "body", &message.body);
+    put_content(&mut object, message, encoding);
+    if stdout_is_terminal() { printer.line(inert_json(&object)) } else { printer.line(object) }
+}
+
+/// Adds the body, subject, key and headers of a message to a JSON object.
+pub(super) fn put_content(object: &mut Value, message: &Message, encoding: Encoding) {
+    encoding.put_json(object, "body", &message.body);
     for (name, value) in [("subject", &message.subject), ("key", &message.key)] {
         if !value.is_empty() {
-            encoding.put_json(&mut object, name, value);
+            encoding.put_json(object, name, value);
         }
     }
     for (name, value) in &message.headers {
         encoding.put_json(&mut object["headers"], &String::from_utf8_lossy(name), value);
     }
-    printer.line(object)
 }

@@ -52,6 +52,18 @@ pub(crate) fn printable(text: &str) -> String {
     if stdout_is_terminal() { inert(text) } else { text.to_owned() }
 }
 
+/// JSON in which all control characters are escaped. `serde_json` escapes only those below U+0020.
+pub(crate) fn inert_json(object: &Value) -> String {
+    let mut shown = String::new();
+    for c in object.to_string().chars() {
+        match c.is_control() {
+            true => shown += &format!("\\u{:04x}", u32::from(c)),
+            false => shown.push(c),
+        }
+    }
+    shown
+}
+
 /// The style of a progress bar.
 pub(crate) fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("the template is constant")

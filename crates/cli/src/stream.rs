@@ -4,19 +4,20 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{dead_letters_of, is_dead_letters};
-use atoll_client::{
-    Appended, Bytes, Code, NewMessage, Retention, Stream, StreamOptions, StreamStatus, StreamUpdate,
-};
+use atoll_client::{Code, Retention, Stream, StreamOptions, StreamStatus, StreamUpdate};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
-use super::input_lines::{InputLines, LineArgs, read_stdin};
-use super::message::{Start, StreamName, count_limit, header, limit_or_none, print, rfc3339};
+use super::message::{Start, StreamName, count_limit, limit_or_none, millis, print, rfc3339};
 use super::output::{Format, Printer, note, print_line, print_lines, table};
-use super::stream_controls::{self, ConsumerName, LimitArgs, PauseArgs, ScheduleArgs};
+use super::stream_controls::{
+    self, ConsumerName, LimitArgs, PauseArgs, ScheduleArgs, ScheduleName, SchedulesArgs,
+};
+use super::stream_jobs::{JobName, JobsArgs, PurgeArgs};
+use super::stream_publish::PublishArgs;
 use super::text::{Encoding, TextArgs};
 use atoll_text::quantity;
 
@@ -58,6 +59,24 @@ enum StreamCommand {
     Limit(LimitArgs),
     /// Publish a message at an interval or by a cron expression
     Schedule(ScheduleArgs),
+    /// List the schedules of a stream
+    Schedules(SchedulesArgs),
+    /// Stop a schedule until resume-schedule
+    PauseSchedule(ScheduleName),
+    /// Continue a paused schedule from the present
+    ResumeSchedule(ScheduleName),
+    /// Publish the message of a schedule now
+    RunSchedule(ScheduleName),
+    /// Count a consumer's jobs by state, or list those of one state with their last errors
+    Jobs(JobsArgs),
+    /// Remove a job that no worker has, or a dead letter
+    Cancel(JobName),
+    /// Retry a dead letter, or end the delay or backoff of a job
+    Retry(JobName),
+    /// Make a delayed job due now; the same as retry
+    RunNow(JobName),
+    /// Remove all jobs that no worker has, or all dead letters
+    Purge(PurgeArgs),
     /// Move dead letters back to their stream, each for the consumer at which it failed
     Redrive {
         #[command(flatten)]
@@ -128,35 +147,6 @@ struct UpdateArgs {
 }
 
 #[derive(Args)]
-struct PublishArgs {
-    #[command(flatten)]
-    at: StreamName,
-    /// Message body [default: read from standard input]
-    #[arg(conflicts_with = "lines")]
-    body: Option<OsString>,
-    /// Publish each line of standard input as a message; --hex and --base64 decode each line
-    #[arg(long, conflicts_with = "id")]
-    lines: bool,
-    #[command(flatten)]
-    line_options: LineArgs,
-    /// Deduplication id; a message with the same id within two minutes is not appended again
-    #[arg(long)]
-    id: Option<OsString>,
-    /// Ordering key, used by consumers with --by-key; selects the partition
-    #[arg(long)]
-    key: Option<OsString>,
-    /// Message subject
-    #[arg(long)]
-    subject: Option<OsString>,
-    /// Message header; may be repeated
-    #[arg(long = "header", short = 'H', value_name = "NAME=VALUE")]
-    headers: Vec<String>,
-    /// Delay delivery to consumers, for example 30s or 2h
-    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
-    delay: Option<Duration>,
-}
-
-#[derive(Args)]
 struct ReadArgs {
     #[command(flatten)]
     at: StreamName,
@@ -198,6 +188,14 @@ impl StreamArgs {
             StreamCommand::Resume(consumer) => consumer.resume().await?,
             StreamCommand::Limit(args) => args.run().await?,
             StreamCommand::Schedule(args) => args.run().await?,
+            StreamCommand::Schedules(args) => args.run().await?,
+            StreamCommand::PauseSchedule(schedule) => schedule.pause().await?,
+            StreamCommand::ResumeSchedule(schedule) => schedule.resume().await?,
+            StreamCommand::RunSchedule(schedule) => schedule.run().await?,
+            StreamCommand::Jobs(args) => args.run().await?,
+            StreamCommand::Cancel(job) => return job.cancel().await,
+            StreamCommand::Retry(job) | StreamCommand::RunNow(job) => return job.retry().await,
+            StreamCommand::Purge(args) => args.run().await?,
             StreamCommand::Info(at) => print_info(&at).await?,
             StreamCommand::List { data, text } => {
                 let names = data.keyspace().await?.streams().await?;
@@ -221,10 +219,6 @@ impl StreamArgs {
         }
         Ok(Ended::Success)
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl CreateArgs {
@@ -265,90 +259,6 @@ impl UpdateArgs {
 
 fn age_limit(text: &str) -> Result<u64, String> {
     limit_or_none(text, quantity::duration(text).map(millis))
-}
-
-impl PublishArgs {
-    async fn run(self) -> Result<(), Problem> {
-        if self.id.as_ref().is_some_and(|id| id.is_empty()) {
-            return Err(Problem::usage("--id is empty, so a retry would not be detected"));
-        }
-        let stream = self.at.stream().await?;
-        let encoding = self.at.text.encoding();
-        let part = |given: &Option<OsString>| match given {
-            Some(given) => encoding.decode(given),
-            None => Ok(Bytes::new()),
-        };
-        let template = NewMessage {
-            subject: part(&self.subject)?,
-            key: part(&self.key)?,
-            id: Some(part(&self.id)?).filter(|id| !id.is_empty()),
-            headers: self.headers.iter().map(|text| header(text)).collect::<Result<_, _>>()?,
-            body: Bytes::new(),
-            delay_ms: self.delay.map_or(0, millis),
-        };
-        if self.lines {
-            let input = self.line_options.open(encoding)?;
-            return publish_lines(&stream, &template, input, self.at.data.format()).await;
-        }
-        let body = match &self.body {
-            Some(body) => encoding.decode(body)?,
-            None => read_stdin()?,
-        };
-        let message = NewMessage { body, ..template };
-        let mut all = stream.publish_with_partitions(vec![message]).await?.into_iter();
-        all.try_for_each(|one| print_appended(one, self.at.data.format()))
-    }
-}
-
-fn print_appended((partition, it): (Option<u32>, Appended), format: Format) -> Result<(), Problem> {
-    let Appended { offset, duplicate } = it;
-    let mut object = json!({ "offset": offset, "duplicate": duplicate });
-    let mut text = format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
-    if let Some(partition) = partition {
-        object["partition"] = json!(partition);
-        text = format!("partition {partition}, {text}");
-    }
-    format.print(object, text)
-}
-
-/// Publishes in batches and in order, up to the end or a malformed line.
-async fn publish_lines(
-    stream: &Stream,
-    template: &NewMessage,
-    mut input: InputLines,
-    format: Format,
-) -> Result<(), Problem> {
-    const LINES: usize = 500;
-    const BYTES: u64 = 1 << 19;
-    let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0_u64);
-    loop {
-        let line = input.next_line();
-        let is_last = !matches!(line, Ok(Some(_)));
-        if let Ok(Some(Some(body))) = &line {
-            let message = NewMessage { body: body.clone(), ..template.clone() };
-            bytes += message.cost();
-            batch.push(message);
-        }
-        // The next read may block for any time, as after `tail -f`.
-        let is_drained = is_last || !input.has_line_ready();
-        if batch.len() >= LINES || bytes >= BYTES || (is_drained && !batch.is_empty()) {
-            count += batch.len() as u64;
-            bytes = 0;
-            // Publish one by one, so that only an oversized message is rejected.
-            if batch.iter().map(NewMessage::cost).sum::<u64>() > BYTES * 2 {
-                for message in std::mem::take(&mut batch) {
-                    stream.publish(message).await?;
-                }
-            } else {
-                stream.publish_all(std::mem::take(&mut batch)).await?;
-            }
-        }
-        if is_last {
-            line.map_err(|problem| problem.with(&format!("; {count} messages are published")))?;
-            break;
-        }
-    }
-    format.print(json!({ "published": count }), format!("{count} messages published"))
 }
 
 impl ReadArgs {

@@ -1,4 +1,4 @@
-//! `stream pause`, `resume`, `limit` and `schedule`, and their part of `stream info`.
+//! `stream pause`, `resume`, `limit`, the commands for schedules, and their part of `stream info`.
 
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,13 +10,15 @@ use atoll_client::{
 };
 use atoll_text::quantity;
 use clap::{ArgGroup, Args};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::cron_notes::{dialect_note, weekday};
 use super::exit::Problem;
 use super::message::{StreamName, count_limit, header, rfc3339};
-use super::output::{note, print_line, printable, table};
+use super::output::{Format, inert_json, note, print_line, print_lines, printable, table};
 use super::text::Encoding;
+
+const PAGE_SCHEDULES: u64 = 1000;
 
 /// Selects a consumer.
 #[derive(Args)]
@@ -88,6 +90,27 @@ pub(super) struct ScheduleArgs {
     /// Message header; may be repeated
     #[arg(long = "header", short = 'H', value_name = "NAME=VALUE")]
     headers: Vec<String>,
+}
+
+/// Selects a schedule.
+#[derive(Args)]
+pub(super) struct ScheduleName {
+    #[command(flatten)]
+    at: StreamName,
+    /// Schedule name
+    schedule: OsString,
+}
+
+#[derive(Args)]
+pub(super) struct SchedulesArgs {
+    #[command(flatten)]
+    at: StreamName,
+    /// Start after this name; --hex and --base64 decode it
+    #[arg(long, value_name = "SCHEDULE")]
+    after: Option<OsString>,
+    /// List only this many schedules
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    limit: Option<u64>,
 }
 
 fn rate(text: &str) -> Result<(u64, Duration), String> {
@@ -189,8 +212,66 @@ impl ScheduleArgs {
                 note!("atoll: {difference}");
             }
         }
+        if status.is_paused {
+            note!("atoll: it stays paused until stream resume-schedule");
+        }
         status.problem.iter().for_each(|it| note!("atoll: it can't publish now: {it}"));
         self.at.data.format().print(status_json(&status, encoding), text)
+    }
+}
+
+impl ScheduleName {
+    pub(super) async fn pause(self) -> Result<(), Problem> {
+        let (stream, name) = self.open().await?;
+        stream.pause_schedule(name.clone()).await?;
+        self.print(&name, json!({ "paused": true }), "paused")
+    }
+
+    pub(super) async fn resume(self) -> Result<(), Problem> {
+        let (stream, name) = self.open().await?;
+        stream.resume_schedule(name.clone()).await?;
+        self.print(&name, json!({ "paused": false }), "not paused")
+    }
+
+    pub(super) async fn run(self) -> Result<(), Problem> {
+        let (stream, name) = self.open().await?;
+        let offset = stream.run_schedule(name.clone()).await?.offset;
+        self.print(&name, json!({ "offset": offset }), &format!("published at offset {offset}"))
+    }
+
+    async fn open(&self) -> Result<(Stream, Bytes), Problem> {
+        let stream = self.at.stream().await?;
+        let name = self.at.name_in(&stream, &self.schedule).await?;
+        Ok((stream, name))
+    }
+
+    fn print(&self, name: &[u8], mut object: Value, text: &str) -> Result<(), Problem> {
+        let encoding = self.at.text.encoding();
+        encoding.put_json(&mut object, "name", name);
+        self.at.data.format().print(object, format!("schedule {}: {text}", encoding.show(name)))
+    }
+}
+
+impl SchedulesArgs {
+    pub(super) async fn run(self) -> Result<(), Problem> {
+        let stream = self.at.stream().await?;
+        let encoding = self.at.text.encoding();
+        let mut after = encoding.decode(self.after.unwrap_or_default())?;
+        let mut left = self.limit.unwrap_or(u64::MAX);
+        while left > 0 {
+            let page = stream.schedules(after, left.min(PAGE_SCHEDULES)).await?;
+            match self.at.data.format() {
+                Format::Json => print_lines(
+                    page.schedules.iter().map(|it| inert_json(&status_json(it, encoding))),
+                )?,
+                Format::Table => show_schedules(&page.schedules, encoding)?,
+            }
+            left = left.saturating_sub(page.schedules.len() as u64);
+            let Some(next) = page.next else { return Ok(()) };
+            after = next;
+        }
+        note!("atoll: continue with --after {}", encoding.show(&after));
+        Ok(())
     }
 }
 
@@ -221,6 +302,7 @@ fn control_json(control: &ConsumerControl, encoding: Encoding) -> Value {
 
 fn status_json(status: &ScheduleStatus, encoding: Encoding) -> Value {
     let mut object = schedule_json(status);
+    object["paused"] = json!(status.is_paused);
     encoding.put_json(&mut object, "name", &status.name);
     encoding.put_json(&mut object, "body", &status.schedule.message.body);
     object
@@ -232,6 +314,8 @@ pub(super) fn add_json(controls: &StreamControls, encoding: Encoding, info: &mut
         info["controls"] = controls.consumers.iter().map(|it| control_json(it, encoding)).collect();
     }
     if !controls.schedules.is_empty() {
+        info["schedule_count"] = json!(controls.schedule_count);
+        info["has_more_schedules"] = json!(controls.has_more_schedules);
         info["schedules"] = controls.schedules.iter().map(|it| status_json(it, encoding)).collect();
     }
 }
@@ -242,23 +326,33 @@ pub(super) fn show(controls: &StreamControls, encoding: Encoding) -> Result<(), 
         let missing = if control.exists { "" } else { "; it has had no worker yet" };
         print_line(format!("{}{missing}", describe(control, encoding)))?;
     }
-    if controls.schedules.is_empty() {
+    show_schedules(&controls.schedules, encoding)?;
+    if controls.has_more_schedules {
+        let count = controls.schedule_count;
+        print_line(format!("more schedules follow: atoll stream schedules lists all {count}"))?;
+    }
+    Ok(())
+}
+
+fn show_schedules(schedules: &[ScheduleStatus], encoding: Encoding) -> Result<(), Problem> {
+    if schedules.is_empty() {
         return Ok(());
     }
     let mut rows = table(["schedule", "when", "missed", "overlap", "next", "published", "skipped"]);
-    for ScheduleStatus { name, schedule, next, published, skipped, .. } in &controls.schedules {
+    for ScheduleStatus { name, schedule, next, published, skipped, is_paused, .. } in schedules {
+        let no_time = if *is_paused { "paused" } else { "" };
         rows.add_row([
             encoding.show(name),
             printable(&describe_timing(&schedule.timing)),
             schedule.missed.name().to_owned(),
             schedule.overlap.name().to_owned(),
-            next.first().map(|it| it.time.clone()).unwrap_or_default(),
+            next.first().map_or(no_time, |it| it.time.as_str()).to_owned(),
             published.to_string(),
             skipped.to_string(),
         ]);
     }
     print_line(rows)?;
-    for status in &controls.schedules {
+    for status in schedules {
         let Some(problem) = &status.problem else { continue };
         print_line(format!(
             "schedule {} can't publish: {}",

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use atoll_client::{
-    Appended, Bytes, Compare, CompareTarget, KeyEnd, KeyValue, Keys, Keyspace, Relation, Revision,
-    StreamReply, Txn, TxnOutcome, TxnResponse, TxnResult, TxnTicket,
+    Appended, Bytes, Compare, CompareTarget, KeyEnd, KeyValue, Keys, Keyspace, PublishedJob,
+    Relation, Revision, StreamReply, Txn, TxnOutcome, TxnResponse, TxnResult, TxnTicket,
 };
 use clap::Args;
 use serde::Deserialize;
@@ -17,6 +17,7 @@ use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
 use super::output::{Format, kv_json, note, print_line};
+use super::stream_jobs::parse_job;
 use super::text::Encoding;
 use super::txn_options::Options;
 use super::txn_text;
@@ -137,8 +138,14 @@ enum Step {
         key: Option<Text>,
         subject: Option<Text>,
         delay: Option<Text>,
+        at: Option<Text>,
         #[serde(default)]
         headers: BTreeMap<String, Text>,
+    },
+    Cancel {
+        stream: Text,
+        job: Text,
+        keyspace: Option<String>,
     },
     #[serde(alias = "del")]
     Delete(Range),
@@ -178,10 +185,10 @@ impl TxnArgs {
             }
             false => txn_text::build(&text, &keyspace)?,
         };
-        let done = txn.commit().await;
+        let done = txn.commit_with_jobs().await;
         // Finish the cleanup, so that other transactions do not wait for this one's locks.
         keyspace.client().close().await;
-        let done = done.map_err(|failure| match TxnTicket::of(&failure) {
+        let (done, jobs) = done.map_err(|failure| match TxnTicket::of(&failure) {
             Some(_) => Problem::from(failure).with(" for atoll txn --outcome"),
             None => failure.into(),
         })?;
@@ -196,7 +203,7 @@ impl TxnArgs {
             }
         }
         match self.data.format() {
-            Format::Json => print_line(done_json(&done))?,
+            Format::Json => print_line(done_json(&done, &jobs))?,
             Format::Table => print(&done)?,
         }
         Ok(if done.succeeded { Ended::Success } else { Ended::ConditionsFailed })
@@ -292,6 +299,7 @@ impl Step {
         let keyspace = match &self {
             Self::Put { keyspace, .. }
             | Self::Increment { keyspace, .. }
+            | Self::Cancel { keyspace, .. }
             | Self::Publish { keyspace, .. } => keyspace,
             Self::Delete(range) | Self::Get(range) => &range.keyspace,
         };
@@ -306,13 +314,18 @@ impl Step {
                 let words = option_words([("min", min), ("max", max), ("ttl", ttl)], &[])?;
                 Options(&words).increment(txn, key.bytes()?, &amount.bytes()?)
             }
-            Self::Publish { stream, message, id, key, subject, delay, headers, .. } => {
-                let values = [("id", id), ("key", key), ("subject", subject), ("delay", delay)];
+            Self::Publish { stream, message, id, key, subject, delay, at, headers, .. } => {
+                let values =
+                    [("id", id), ("key", key), ("subject", subject), ("delay", delay), ("at", at)];
                 let mut words = option_words(values, &[])?;
                 for (name, value) in headers {
                     words.extend(["header".into(), name.into(), value.bytes()?]);
                 }
                 Options(&words).publish(txn, stream.bytes()?, message.bytes()?)
+            }
+            Self::Cancel { stream, job, .. } => {
+                let stream = stream.bytes()?;
+                parse_job(&Encoding::Plain.show(&job.bytes()?)).map(|it| txn.cancel_job(stream, it))
             }
             Self::Delete(mut range) => {
                 let words = range.take_options()?;
@@ -404,7 +417,8 @@ fn print_pairs(label: &str, kvs: &[KeyValue]) -> Result<(), Problem> {
         .try_for_each(|kv| print_line(format!("{label}{} = {}", show(&kv.key), show(&kv.value))))
 }
 
-fn done_json(done: &TxnResponse) -> Value {
+fn done_json(done: &TxnResponse, jobs: &[PublishedJob]) -> Value {
+    let mut ids = jobs.iter().map(|it| it.id.to_string());
     let result = |r: &TxnResult| match r {
         TxnResult::Put { previous: None } => json!({ "put": {} }),
         TxnResult::Put { previous: Some(kv) } => {
@@ -428,7 +442,7 @@ fn done_json(done: &TxnResponse) -> Value {
         TxnResult::Stream(StreamReply::Published(all)) => {
             let offsets: Vec<u64> = all.iter().map(|one| one.offset).collect();
             let duplicate = all.iter().any(|one| one.duplicate);
-            json!({ "publish": { "offsets": offsets, "duplicate": duplicate } })
+            json!({ "publish": { "offsets": offsets, "duplicate": duplicate, "job": ids.next() } })
         }
         TxnResult::Stream(_) => json!({ "ack": {} }),
     };

@@ -8,6 +8,7 @@ use atoll_client::{
 use atoll_text::quantity;
 
 use super::data::parse_ttl;
+use super::message::rfc3339;
 
 /// The options of one step, as words: each name is followed by its values.
 pub(super) struct Options<'a>(pub(super) &'a [Bytes]);
@@ -50,23 +51,31 @@ impl Options<'_> {
 
     pub(super) fn publish(mut self, txn: Txn, stream: Bytes, body: Bytes) -> Result<Txn, String> {
         let mut message = NewMessage { body, ..NewMessage::default() };
+        let mut due = None;
         while let Some(name) = self.next_name() {
             match name.as_str() {
                 "id" => message.id = Some(self.value(&name)?),
                 "key" => message.key = self.value(&name)?,
                 "subject" => message.subject = self.value(&name)?,
                 "header" => message.headers.push((self.value(&name)?, self.value(&name)?)),
+                "at" => due = Some(self.parse(&name, rfc3339)?),
                 "delay" => {
                     let delay = self.parse(&name, quantity::time)?;
                     message.delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
                 }
                 _ => {
-                    let known = "id ID, key KEY, subject SUBJECT, header NAME VALUE and delay TIME";
+                    let known = "id ID, key KEY, subject SUBJECT, header NAME VALUE, at TIME and delay TIME";
                     return Err(unknown("publish", &name, known));
                 }
             }
         }
-        Ok(txn.publish(stream, message))
+        match due {
+            Some(_) if message.delay_ms > 0 => {
+                Err("publish takes only one of at and delay".to_owned())
+            }
+            Some(due) => Ok(txn.publish_at(stream, message, due)),
+            None => Ok(txn.publish(stream, message)),
+        }
     }
 
     pub(super) fn get(mut self, txn: Txn, keys: &Keys) -> Result<Txn, String> {

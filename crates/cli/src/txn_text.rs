@@ -22,6 +22,7 @@ use atoll_client::{
 };
 
 use super::exit::Problem;
+use super::stream_jobs::parse_job;
 use super::txn_options::Options;
 
 /// The syntax summary in `atoll txn --help`.
@@ -46,12 +47,14 @@ Steps:
   put KEY VALUE
   increment KEY AMOUNT
   publish STREAM MESSAGE
+  cancel STREAM JOB            prints deleted 1, or deleted 0 if it comes too late
   get KEY                      or: get prefix KEY, get from KEY to KEY
   delete KEY                   or: delete prefix KEY, delete from KEY to KEY
 Options, at the end of a step:
   put                          ttl TIME, keep_ttl, lease ID, previous
   increment                    min NUMBER, max NUMBER, ttl TIME
-  publish                      id ID, key KEY, subject SUBJECT, header NAME VALUE, delay TIME
+  publish                      id ID, key KEY, subject SUBJECT, header NAME VALUE, delay TIME,
+                               at TIME (RFC 3339)
   get                          limit KEYS, descending, keys_only
   delete                       previous
 Before a condition or step:
@@ -157,6 +160,7 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
         (b"publish", [stream, body, options @ ..]) => {
             Options(options).publish(txn, stream.clone(), body.clone())
         }
+        (b"cancel", [stream, job]) => Ok(txn.cancel_job(stream.clone(), parse_job(&show(job))?)),
         (b"put", [key, value, options @ ..]) => {
             Options(options).put(txn, key.clone(), value.clone())
         }
@@ -173,8 +177,8 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
             Options(options).delete(txn, &keys)
         }
         _ => Err(format!(
-            "expected put KEY VALUE, publish STREAM MESSAGE, get or delete, or increment KEY AMOUNT; \
-             found {:?} with {} arguments",
+            "expected put KEY VALUE, publish STREAM MESSAGE, get or delete, or increment KEY AMOUNT, \
+             or cancel STREAM JOB; found {:?} with {} arguments",
             show(kind),
             rest.len()
         )),

@@ -337,6 +337,12 @@ async fn names_are_taken_as_typed_unless_only_the_decoded_one_exists() {
         ("publish 6a6f6273 --hex 00", "offset 2"),
         ("consume 6a6f6273 --as 6e6577 --hex -n 0", ""),
         ("pause jobs new", "consumer new: paused"),
+        ("create mail --base64", ""),
+        ("publish mail x", "offset 1"),
+        ("create feed", ""),
+        ("create feed --hex", ""),
+        ("create ff00 --hex", ""),
+        ("publish /wA= --base64 AA==", "offset 1"),
         ("create 6a6f6273", ""),
         ("publish 6a6f6273 --hex 00", "offset 1"),
     ] {

@@ -105,3 +105,24 @@ async fn context_supplies_endpoints_and_login() {
     std::fs::write(cluster.folder().join("contexts.toml"), "current = [").unwrap();
     expect_local(&cluster, "context list", 6, "contexts.toml");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_who_may_only_write_publishes_to_a_typed_or_encoded_name() {
+    let cluster = start().await;
+    enable(&cluster).await;
+    for (line, code, text) in [
+        ("role grant app write --prefix=jobs ROOT", 0, ""),
+        ("stream create jobs --work ROOT", 0, ""),
+        ("stream publish jobs --base64 AA== APP", 0, "offset 1"),
+        ("stream publish am9icw== --base64 AA== APP", 0, "offset 2"),
+        ("stream publish mail --base64 AA== APP", 3, "permission"),
+        // The typed name is permitted but missing, and then both names exist.
+        ("role grant app write --prefix=am9 ROOT", 0, ""),
+        ("stream publish am9icw== --base64 AA== APP", 0, "offset 3"),
+        ("stream create am9icw== --work ROOT", 0, ""),
+        ("stream publish am9icw== --base64 AA== APP", 0, "offset 1"),
+        ("stream cancel jobs 1 APP", 3, "permission"),
+    ] {
+        expect(&cluster, &line.replace("ROOT", ROOT).replace("APP", APP), code, text).await;
+    }
+}

@@ -41,6 +41,10 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
         &["jetstream: all streams and buckets | 1,024"],
     ),
     ("generated_lease_id_is_new_and_positive", &["locks: TTL | at least 2 s"]),
+    (
+        "reason_keeps_the_code_and_the_end_within_the_limit",
+        &["queued-jobs: last error has at most 1,024 bytes"],
+    ),
     ("schedules_of_a_stream_are_bounded", &["job-queue: 2 MiB for its stream"]),
     ("waiting_calls_leave_streams_for_other_calls", &["etcd: of a connection | 12,288"]),
     ("huge_revision_ends_no_watch_of_other_keys", &["etcd: changes of one revision"]),
