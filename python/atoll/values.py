@@ -1,12 +1,15 @@
 """Arguments and results that the blocking and the asyncio API share."""
 
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 """A key, value or name. Text is stored as UTF-8; results are always bytes."""
 
 Seconds: TypeAlias = float | timedelta
+
+QueuedJobState: TypeAlias = Literal["waiting", "delayed", "in_progress", "retrying", "dead"]
 
 
 class Entry(NamedTuple):
@@ -101,6 +104,61 @@ class ScheduleInfo(NamedTuple):
     skipped: int
     problem: str | None
     next: list[datetime]
+
+    @property
+    def paused(self) -> bool:
+        """Whether it is paused. It then has no next times."""
+        return not self.next
+
+
+@dataclass(frozen=True)
+class SchedulePage:
+    """Some of a stream's `total` schedules. `next` is the `after` of the next page, or None on the last page."""
+
+    schedules: list[ScheduleInfo]
+    next: bytes | None
+    total: int
+
+
+@dataclass(frozen=True)
+class PublishedJob:
+    """The id of a job. For a `duplicate`, it names the original."""
+
+    id: str
+    duplicate: bool
+
+
+@dataclass(frozen=True)
+class QueuedJob:
+    """A job that a consumer has not finished. `worker` is the session that has it, and `due_at` is its next time."""
+
+    id: str
+    state: QueuedJobState
+    failures: int
+    last_error: str | None
+    worker: str | None
+    worker_host: str | None
+    message: Message
+    due_at: datetime | None
+
+
+@dataclass(frozen=True)
+class QueuedJobPage:
+    """Some jobs. `next` is the `start` of the next page, or None on the last page."""
+
+    jobs: list[QueuedJob]
+    next: str | None
+
+
+@dataclass(frozen=True)
+class JobOutcome:
+    """The result of changing a job, which is false if that came too late. A retried dead letter has a new `id`."""
+
+    status: Literal["done", "in_progress", "gone"]
+    id: str | None
+
+    def __bool__(self) -> bool:
+        return self.status == "done"
 
 
 class StreamControls(NamedTuple):

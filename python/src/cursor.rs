@@ -157,7 +157,8 @@ impl Source {
                         message(delivery.take_message(), delivery.partition()),
                         delivery.failures(),
                     );
-                    Output::new((message, failures, Delivery::new(&owner, delivery, *ttl)))
+                    let id = delivery.job_id().to_string();
+                    Output::new((message, failures, Delivery::new(&owner, delivery, *ttl), id))
                 })
             }
             Self::Subscription(subscription) => Some(match subscription.next().await? {

@@ -57,16 +57,19 @@ impl Delivery {
         })
     }
 
-    fn nak(&self, delay: Option<Seconds>) -> PyResult<Call> {
+    fn nak(&self, delay: Option<Seconds>, reason: String) -> PyResult<Call> {
         self.0.call(|slot| async move {
             let delivery = take(&slot)?;
-            let result = delivery.try_nak(delay.map(|it| it.0)).await;
+            let result = delivery.try_nak_with_reason(delay.map(|it| it.0), &reason).await;
             result.inspect_err(|_| put_back(&slot, delivery))
         })
     }
 
-    fn on_failed_transaction(&self) -> PyResult<()> {
+    fn on_failed_transaction(&self, reason: &str) -> PyResult<()> {
         let slot = self.0.get()?;
+        if let Ok(delivery) = &lock(slot).delivery {
+            delivery.note_error(reason);
+        }
         let _context = self.0.runtime().enter();
         start_timer(slot);
         Ok(())

@@ -31,6 +31,6 @@ mod _native {
         locks::{Held, Lease},
         process::runtime_socket,
         streams::Stream,
-        transaction::{Attempts, Publication, Transaction},
+        transaction::{Attempts, Cancellation, Publication, Transaction},
     };
 }

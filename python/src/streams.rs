@@ -4,19 +4,23 @@ use std::time::UNIX_EPOCH;
 
 use atoll_client::json::describe_timing;
 use atoll_client::{
-    Bytes, ConsumerControl, ConsumerInfo, ConsumerLimits, Header, Message, NewMessage, Retention,
-    Schedule, ScheduleStatus, StreamOptions, StreamPosition, StreamStatus, StreamUpdate,
+    Bytes, ConsumerControl, ConsumerInfo, ConsumerLimits, Header, JobOutcome, Message, NewMessage,
+    QueuedJob, QueuedJobId, QueuedJobState, Retention, Schedule, ScheduleStatus, StreamOptions,
+    StreamPosition, StreamStatus, StreamUpdate,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Data, Seconds, set};
+use crate::convert::{Data, Seconds, choose, exception, set};
 use crate::cursor::{Cursor, Source};
 use crate::process::Owned;
 
 #[pyclass(frozen)]
 pub(crate) struct Stream(pub(crate) Owned<atoll_client::Stream>);
+
+/// The id of a job, from its text.
+pub(crate) struct JobName(pub(crate) QueuedJobId);
 
 /// The arguments of a publish.
 pub(crate) struct Publish(pub(crate) NewMessage);
@@ -95,6 +99,25 @@ impl FromPyObject<'_, '_> for Publish {
             body: body.0,
             delay_ms: delay.millis(),
         }))
+    }
+}
+
+impl FromPyObject<'_, '_> for JobName {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let text: Data = value.extract()?;
+        let id = String::from_utf8_lossy(&text.0).parse::<QueuedJobId>();
+        id.map(Self).map_err(|failure| exception(value.py(), failure))
+    }
+}
+
+/// The fields of `atoll.JobOutcome`.
+fn outcome(it: JobOutcome) -> (&'static str, Option<String>) {
+    match it {
+        JobOutcome::Done(id) => ("done", Some(id.to_string())),
+        JobOutcome::InProgress => ("in_progress", None),
+        _ => ("gone", None),
     }
 }
 
@@ -218,6 +241,93 @@ impl Stream {
 
     fn delete_schedule(&self, name: Data) -> PyResult<Call> {
         self.0.call(|it| async move { it.delete_schedule(name).await })
+    }
+
+    fn schedule(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.schedule(name).await?.map(schedule)) })
+    }
+
+    fn schedules(&self, after: Data, limit: u64) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let page = it.schedules(after, limit).await?;
+            Ok((Vec::from_iter(page.schedules.into_iter().map(schedule)), page.next, page.total))
+        })
+    }
+
+    fn pause_schedule(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.pause_schedule(name).await })
+    }
+
+    fn resume_schedule(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.resume_schedule(name).await })
+    }
+
+    fn run_schedule(&self, name: Data) -> PyResult<Call> {
+        self.0.call(
+            |it| async move { it.run_schedule(name).await.map(|it| (it.offset, it.duplicate)) },
+        )
+    }
+
+    fn cancel_job(&self, job: JobName) -> PyResult<Call> {
+        self.0.call(|it| async move { it.cancel_job(job.0).await.map(outcome) })
+    }
+
+    fn run_job_now(&self, job: JobName) -> PyResult<Call> {
+        self.0.call(|it| async move { it.run_job_now(job.0).await.map(outcome) })
+    }
+
+    fn purge_jobs(&self) -> PyResult<Call> {
+        self.0.call(|it| async move { it.purge_jobs().await })
+    }
+
+    fn purge_dead_jobs(&self) -> PyResult<Call> {
+        self.0.call(|it| async move { it.purge_dead_jobs().await })
+    }
+
+    /// `at` counts from 1970.
+    fn publish_job(&self, message: Publish, at: Option<Seconds>) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let job = match at {
+                Some(at) => it.publish_job_at(message.0, UNIX_EPOCH + at.0).await?,
+                None => it.publish_job(message.0).await?,
+            };
+            Ok((job.id.to_string(), job.duplicate))
+        })
+    }
+
+    /// The fields of each `atoll.QueuedJob`, and the start of the next page.
+    fn list_jobs(
+        &self,
+        consumer: Data,
+        state: &str,
+        start: Option<JobName>,
+        limit: u64,
+    ) -> PyResult<Call> {
+        let choices: Vec<_> = QueuedJobState::ALL.iter().map(|it| (it.name(), *it)).collect();
+        let state = choose("state", state, &choices)?;
+        let job = |it: QueuedJob| {
+            let worker = it.worker.map(|it| it.to_string());
+            let fields = (
+                it.id.to_string(),
+                it.state.name(),
+                it.failures,
+                it.last_error,
+                worker,
+                it.worker_host,
+            );
+            (fields, message(it.message, it.id.partition), it.due_at_ms)
+        };
+        self.0.call(|it| async move {
+            let page = it.list_jobs(consumer, state, start.map(|it| it.0), limit).await?;
+            Ok((Vec::from_iter(page.jobs.into_iter().map(job)), page.next.map(|it| it.to_string())))
+        })
+    }
+
+    fn count_jobs(&self, consumer: Data) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let counts = it.count_jobs(consumer).await?;
+            Ok(Vec::from_iter(QueuedJobState::ALL.iter().map(|it| (it.name(), counts.of(*it)))))
+        })
     }
 
     /// The fields of each `atoll.ConsumerControl`, and the schedules.

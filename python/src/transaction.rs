@@ -4,6 +4,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use atoll_client::{Client, Code, Failure, Happened};
 use pyo3::prelude::*;
@@ -15,7 +16,7 @@ use crate::delivery::Delivery;
 use crate::keyspace::{Addition, Put};
 use crate::locks::Held;
 use crate::process::Owned;
-use crate::streams::Publish;
+use crate::streams::{JobName, Publish};
 
 #[pyclass(frozen)]
 pub(crate) struct Attempts(Owned<Arc<Mutex<State>>>);
@@ -25,6 +26,9 @@ pub(crate) struct Transaction(Owned<atoll_client::Transaction>);
 
 #[pyclass(frozen)]
 pub(crate) struct Publication(atoll_client::Publication);
+
+#[pyclass(frozen)]
+pub(crate) struct Cancellation(atoll_client::Cancellation);
 
 struct State {
     retries: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
@@ -128,14 +132,35 @@ impl Transaction {
         Ok(Publication(self.0.get()?.publish_with_result(keyspace, stream, message.0)))
     }
 
+    /// `at` counts from 1970.
+    fn publish_at(
+        &self,
+        keyspace: &str,
+        stream: Data,
+        message: Publish,
+        at: Seconds,
+    ) -> PyResult<Publication> {
+        Ok(Publication(self.0.get()?.publish_at(keyspace, stream, message.0, UNIX_EPOCH + at.0)))
+    }
+
+    fn cancel_job(&self, keyspace: &str, stream: Data, job: JobName) -> PyResult<Cancellation> {
+        Ok(Cancellation(self.0.get()?.cancel_job(keyspace, stream, job.0)))
+    }
+
     fn ack(&self, py: Python<'_>, delivery: &Delivery) -> PyResult<()> {
         let transaction = self.0.get()?;
         delivery.settle_in(|it| transaction.ack(it))?.map_err(|failure| exception(py, failure))
     }
 
-    fn nak(&self, py: Python<'_>, delivery: &Delivery, delay: Option<Seconds>) -> PyResult<()> {
+    fn nak(
+        &self,
+        py: Python<'_>,
+        delivery: &Delivery,
+        delay: Option<Seconds>,
+        reason: &str,
+    ) -> PyResult<()> {
         let (transaction, pause) = (self.0.get()?, delay.map(|it| it.0));
-        let added = delivery.settle_in(|it| transaction.nak(it, pause))?;
+        let added = delivery.settle_in(|it| transaction.nak_with_reason(it, pause, reason))?;
         added.map_err(|failure| exception(py, failure))
     }
 
@@ -146,7 +171,18 @@ impl Transaction {
 }
 
 #[pymethods]
+impl Cancellation {
+    fn is_cancelled(&self) -> Option<bool> {
+        self.0.is_cancelled()
+    }
+}
+
+#[pymethods]
 impl Publication {
+    fn job_id(&self) -> Option<String> {
+        self.0.job_id().map(|it| it.to_string())
+    }
+
     /// The fields of `atoll.Published`, after the commit.
     fn result(&self) -> Option<(u64, bool)> {
         self.0.appended().map(|it| (it.offset, it.duplicate))

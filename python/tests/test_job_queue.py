@@ -65,6 +65,53 @@ def test_schedule_shows_its_next_times(keys):
     assert jobs.controls() == ([], [])
 
 
+def test_schedule_is_listed_paused_and_run(keys):
+    jobs = keys.stream("jobs")
+    jobs.create()
+    for name in "ab":
+        jobs.set_schedule(name, cron="0 0 29 2 *")
+    page = jobs.schedules(limit=1)
+    assert (page.total, jobs.schedules(after=page.next).schedules[0].name) == (2, b"b")
+    jobs.pause_schedule("a")
+    assert jobs.schedule("a").paused
+    assert jobs.run_schedule("a").offset == 1
+    jobs.resume_schedule("a")
+    assert (jobs.schedule("a").paused, jobs.schedule("c")) == (False, None)
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_jobs_are_listed_cancelled_and_purged(db, keys, partitions):
+    jobs = keys.stream("jobs")
+    jobs.create(work=True, partitions=partitions)
+    due = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    first = jobs.publish_job("a", at=due).id
+    second = db.transaction(lambda tx: tx.publish(jobs, "b", at=due)).job_id
+    assert {it.id: it.due_at for it in jobs.list_jobs("mailer", "delayed").jobs} == {first: due, second: due}
+    assert db.transaction(lambda tx: tx.cancel_job(jobs, first)).is_cancelled
+    assert not jobs.cancel_job(first)
+    assert (jobs.count_jobs("mailer")["delayed"], jobs.purge_jobs()) == (1, 1)
+    with pytest.raises(ValueError, match="not both"):
+        jobs.publish_job("c", at=due, delay=1)
+
+
+def test_failed_job_shows_its_exception_and_is_retried(keys):
+    jobs = keys.stream("jobs")
+    jobs.create(work=True)
+    jobs.publish("a")
+    with pytest.raises(KeyError), jobs.consume("mailer", tries=1) as worker:
+        for _job in worker:
+            raise KeyError("address")
+    [dead] = jobs.list_jobs("mailer", "dead").jobs
+    assert dead.last_error == "KeyError: 'address'"
+    retried = jobs.run_job_now(dead.id)
+    with jobs.consume("mailer", tries=1) as worker:
+        job = worker.next(LONG)
+        assert job.job_id == retried.id
+        job.nak(reason="no file \udcff")
+    assert jobs.list_jobs("mailer", "dead").jobs[0].last_error == "no file \\udcff"
+    assert jobs.purge_dead_jobs() == 1
+
+
 def leader_of_reports(environment):
     def run(line):
         return json.loads(subprocess.check_output([ATOLL, *line.split(), "-o", "json"], env=environment))

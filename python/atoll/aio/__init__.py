@@ -6,10 +6,11 @@ from ._keyspace import Cache, Keyspace, Scan, Snapshot, Watch
 from ._locks import Election, HeldLock, Leader, Lease, Semaphore
 from ._streams import Delivery, Reader, Stream, Worker
 from ._subjects import Subscription
-from ._transaction import Publication, Transaction
+from ._transaction import Cancellation, Publication, Transaction
 
 __all__ = [
     "Cache",
+    "Cancellation",
     "Client",
     "Delivery",
     "Election",

@@ -17,7 +17,7 @@ from ._feed import Resource, has_crashed
 from ._jobs import Job
 from ._keyspace import Cache, Keyspace, Snapshot
 from ._run import opening, resolve, run
-from ._streams import Delivery
+from ._streams import Delivery, reason_text
 from ._subjects import Subscription
 from ._transaction import Transaction
 
@@ -152,10 +152,10 @@ class Client(Resource):
         settled: set[Delivery] = set()
         try:
             return self._transact(function, settled)
-        except BaseException:
+        except BaseException as error:
             # Also after a cancellation, so that the messages come again unless the program settles them.
             for delivery in settled:
-                delivery._native.on_failed_transaction()
+                delivery._native.on_failed_transaction(reason_text(error))
             raise
 
     def _transact(self, function: Callable[[Transaction], T], settled: set[Delivery]) -> T:

@@ -2,18 +2,28 @@
 """Durable streams and work queues."""
 
 import logging
+import traceback
+import weakref
 from collections.abc import Mapping, Sequence
-from datetime import datetime
-from typing import Literal, TypeVar
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Literal, TypeVar
 
 from .. import _native
+from ..errors import Error
 from ..values import (
     ConsumerControl,
     ConsumerInfo,
     Data,
+    JobOutcome,
     Message,
     Published,
+    PublishedJob,
+    QueuedJob,
+    QueuedJobPage,
+    QueuedJobState,
     ScheduleInfo,
+    SchedulePage,
     Seconds,
     StreamControls,
     StreamInfo,
@@ -134,8 +144,30 @@ class Stream:
         """Deletes a schedule. The messages that it has published stay."""
         run(self._native.delete_schedule(name))
 
+    def schedule(self, name: Data) -> ScheduleInfo | None:
+        """Returns a schedule, or None."""
+        found = run(self._native.schedule(name))
+        return None if found is None else schedule_info(*found)
+
+    def schedules(self, *, after: Data = "", limit: int = 100) -> SchedulePage:
+        """Returns up to `limit` schedules, at most 1,000, whose names follow `after`."""
+        found, following, total = run(self._native.schedules(after, limit))
+        return SchedulePage([schedule_info(*it) for it in found], following, total)
+
+    def pause_schedule(self, name: Data) -> None:
+        """Stops a schedule until `resume_schedule`. Setting it again does not end the pause."""
+        run(self._native.pause_schedule(name))
+
+    def resume_schedule(self, name: Data) -> None:
+        """Continues a schedule from the present, without the occurrences of its pause."""
+        run(self._native.resume_schedule(name))
+
+    def run_schedule(self, name: Data) -> Published:
+        """Publishes a schedule's message now, even if it is paused. Its times stay the same."""
+        return Published(*run(self._native.run_schedule(name)))
+
     def controls(self) -> StreamControls:
-        """Returns the pauses and limits of the consumers, and the schedules."""
+        """Returns the pauses and limits of the consumers, and the first schedules. `schedules` lists them all."""
         consumers, schedules = run(self._native.controls())
         return StreamControls([ConsumerControl(*it) for it in consumers], [schedule_info(*it) for it in schedules])
 
@@ -154,6 +186,54 @@ class Stream:
     ) -> Published:
         """Appends a message durably. A recent `id` is not appended again; consumers get the message after `delay`."""
         return Published(*run(self._native.publish((body, key, id, list((headers or {}).items()), delay))))
+
+    def publish_job(
+        self,
+        body: Data,
+        *,
+        key: Data = "",
+        id: Data | None = None,
+        headers: Mapping[str, Data] | None = None,
+        delay: Seconds = 0,
+        at: datetime | None = None,
+    ) -> PublishedJob:
+        """As `publish`, and returns the job's id. It is due after `delay`, or `at` a time; without a zone, a local one.
+
+        Concurrent calls are not batched.
+        """
+        message = (body, key, id, list((headers or {}).items()), delay)
+        return PublishedJob(*run(self._native.publish_job(message, None if at is None else due_time(at, delay))))
+
+    def list_jobs(
+        self, consumer: Data, state: QueuedJobState, *, start: Data | None = None, limit: int = 100
+    ) -> QueuedJobPage:
+        """Returns up to `limit` jobs, at most 1,000, that a consumer has in a state."""
+        found, following = run(self._native.list_jobs(consumer, state, start, limit))
+        jobs = [
+            QueuedJob(*fields, Message(*message), None if due_ms is None else datetime.fromtimestamp(due_ms / 1e3, UTC))
+            for fields, message, due_ms in found
+        ]
+        return QueuedJobPage(jobs, following)
+
+    def count_jobs(self, consumer: Data) -> dict[QueuedJobState, int]:
+        """Counts a consumer's jobs in each state."""
+        return dict(run(self._native.count_jobs(consumer)))
+
+    def cancel_job(self, job_id: Data) -> JobOutcome:
+        """Removes a job of a work stream, or a dead letter. The result is false if a worker has it or it is gone."""
+        return JobOutcome(*run(self._native.cancel_job(job_id)))
+
+    def run_job_now(self, job_id: Data) -> JobOutcome:
+        """Ends the delay or the backoff of a job, or retries a dead letter. Pauses and limits still apply."""
+        return JobOutcome(*run(self._native.run_job_now(job_id)))
+
+    def purge_jobs(self) -> int:
+        """Cancels all jobs that no worker has, and returns their number. Dead letters stay."""
+        return run(self._native.purge_jobs())
+
+    def purge_dead_jobs(self) -> int:
+        """Removes the dead letters of all consumers, and returns their number."""
+        return run(self._native.purge_dead_jobs())
 
     def count(self) -> int:
         """Returns the number of messages."""
@@ -198,6 +278,22 @@ def schedule_info(times: list[str], fields: tuple[bytes, str, int, int, str | No
     return ScheduleInfo(*fields, [datetime.fromisoformat(time) for time in times])
 
 
+def due_time(at: datetime, delay: Seconds) -> float:
+    if not isinstance(at, datetime):
+        raise TypeError(f"at must be a datetime, not {type(at).__name__}")
+    if delay:
+        raise ValueError("a message has a delay or a due time, not both")
+    # Half a microsecond, so that a whole millisecond is not rounded down to the one before.
+    return max(0, at.timestamp() + 5e-7)
+
+
+def reason_text(reason: object) -> str:
+    """An exception is written with its type. A file name in the text may be invalid Unicode."""
+    if isinstance(reason, BaseException):
+        reason = "".join(traceback.format_exception_only(reason)).strip()
+    return "" if reason is None else str(reason).encode(errors="backslashreplace").decode()
+
+
 def position_text(position: T | bytes) -> T | str:
     """A position that was stored in a key comes back as bytes."""
     return position.decode() if isinstance(position, bytes) else position
@@ -230,14 +326,18 @@ class Delivery:
 
     Attributes:
         failures: How often it has failed before.
+        job_id: What names it in `Stream.list_jobs`.
     """
 
-    def __init__(self, message: Message, failures: int, native: _native.Delivery, worker: "Worker") -> None:
+    def __init__(
+        self, message: Message, failures: int, native: _native.Delivery, job_id: str, worker: "Worker"
+    ) -> None:
         self._native = native
         # Collecting the worker would give the message to another one.
         self._worker: Worker | None = worker
         self.message = message
         self.failures = failures
+        self.job_id = job_id
 
     @property
     def body(self) -> bytes:
@@ -251,9 +351,12 @@ class Delivery:
         run(self._native.ack())
         self._worker = None
 
-    def nak(self, delay: Seconds | None = None) -> None:
-        """Reports a failure. The message comes again after `delay`, or after a time that doubles with each failure."""
-        run(self._native.nak(delay))
+    def nak(self, delay: Seconds | None = None, *, reason: str | BaseException | None = None) -> None:
+        """Reports a failure. The message comes again after `delay`, or after a time that doubles with each failure.
+
+        The first 1,024 bytes of `reason` become the job's last error.
+        """
+        run(self._native.nak(delay, reason_text(reason)))
         self._worker = None
 
 
@@ -263,9 +366,26 @@ class Worker(Feed[Delivery]):
     If an exception ends its `with` or that of its client, the messages that the program has count as failed.
     """
 
+    def __init__(self, cursor: "_native.Cursor[Any]") -> None:
+        super().__init__(cursor)
+        self._given: weakref.WeakSet[Delivery] = weakref.WeakSet()
+
     def __exit__(self, *error: object) -> None:
-        (run(self._cursor.close(True)) if has_crashed(error) else self.close())
+        if not has_crashed(error):
+            self.close()
+            return
+        try:
+            # With several messages the cause is unknown. After a crash, the next worker gets each of them alone.
+            if len(unsettled := [it for it in self._given if it._worker is not None]) == 1:
+                with suppress(Error):
+                    unsettled[0].nak(reason=reason_text(error[1]))
+        finally:
+            run(self._cursor.close(True))
 
     def next(self, timeout: Seconds | None = None) -> Delivery | None:
-        delivery = run(self._cursor.next(timeout))
-        return None if delivery is None else Delivery(Message(*delivery[0]), delivery[1], delivery[2], self)
+        if (item := run(self._cursor.next(timeout))) is None:
+            return None
+        message, failures, native, job_id = item
+        delivery = Delivery(Message(*message), failures, native, job_id, self)
+        self._given.add(delivery)
+        return delivery

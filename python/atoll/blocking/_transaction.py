@@ -2,13 +2,17 @@
 """The argument of a transaction's function."""
 
 from collections.abc import Mapping
+from datetime import datetime
+from typing import TypeVar
 
 from .. import _native
 from ..values import Data, Published, Seconds
 from ._keyspace import Keyspace, name_of, stated_range
 from ._locks import HeldLock, Lease
 from ._run import run
-from ._streams import Delivery, Stream
+from ._streams import Delivery, Stream, due_time, reason_text
+
+T = TypeVar("T")
 
 
 class Publication:
@@ -27,10 +31,34 @@ class Publication:
         """Whether the message was left out, because the stream had a recent one with its id."""
         return self._result().duplicate
 
+    @property
+    def job_id(self) -> str:
+        """What names the message as a job."""
+        return _committed("message", self._native.job_id())
+
     def _result(self) -> Published:
-        if (result := self._native.result()) is None:
-            raise RuntimeError("the message has no result: its transaction is not committed, or the response was lost")
-        return Published(*result)
+        return Published(*_committed("message", self._native.result()))
+
+
+class Cancellation:
+    """A cancel of `Transaction.cancel_job`. Return it from the function, and read it after the commit."""
+
+    def __init__(self, native: _native.Cancellation) -> None:
+        self._native = native
+
+    @property
+    def is_cancelled(self) -> bool:
+        """False if the cancel came too late."""
+        return _committed("cancel", self._native.is_cancelled())
+
+    def __bool__(self) -> bool:
+        return self.is_cancelled
+
+
+def _committed(step: str, result: T | None) -> T:
+    if result is None:
+        raise RuntimeError(f"the {step} has no result: its transaction is not committed, or the response was lost")
+    return result
 
 
 class Transaction:
@@ -131,19 +159,28 @@ class Transaction:
         id: Data | None = None,
         headers: Mapping[str, Data] | None = None,
         delay: Seconds = 0,
+        at: datetime | None = None,
     ) -> Publication:
-        """Appends a message, as `Stream.publish` does. After the commit, the result tells of a duplicate."""
+        """Appends a message, as `Stream.publish_job` does. After the commit, the result tells of a duplicate."""
         message = (body, key, id, list((headers or {}).items()), delay)
+        if at is not None:
+            return Publication(self._native.publish_at(stream.keyspace, stream.name, message, due_time(at, delay)))
         return Publication(self._native.publish(stream.keyspace, stream.name, message))
+
+    def cancel_job(self, stream: Stream, job_id: Data) -> Cancellation:
+        """Cancels a job, as `Stream.cancel_job` does. The transaction also commits if that comes too late."""
+        return Cancellation(self._native.cancel_job(stream.keyspace, stream.name, job_id))
 
     def ack(self, delivery: Delivery) -> None:
         """Acknowledges a message. If another worker has it by then, the transaction raises PreconditionFailed."""
         self._native.ack(delivery._native)
         self._settled.append(delivery)
 
-    def nak(self, delivery: Delivery, delay: Seconds | None = None) -> None:
+    def nak(
+        self, delivery: Delivery, delay: Seconds | None = None, *, reason: str | BaseException | None = None
+    ) -> None:
         """Postpones a message: it comes again after `delay`, as after `Delivery.nak`. Fails like `ack`."""
-        self._native.nak(delivery._native, delay)
+        self._native.nak(delivery._native, delay, reason_text(reason))
         self._settled.append(delivery)
 
     def guarded_by(self, held: HeldLock) -> None:

@@ -19,7 +19,7 @@ use crate::kv::keyspace::Keyspace;
 use crate::locks::LeaseState;
 
 /// What the program has said about a message.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 enum Verdict {
     Ack,
     /// With its reason.
@@ -28,6 +28,7 @@ enum Verdict {
 
 const DROPPED: Verdict =
     Verdict::Nak(None, Cow::Borrowed("the program dropped the job without acknowledging it"));
+const PANICKED: Verdict = Verdict::Nak(None, Cow::Borrowed("the program panicked with the job"));
 
 /// A delivery that the shard has not confirmed as over.
 struct Unsettled {
@@ -263,7 +264,7 @@ impl Delivery {
             (Err(failure), Some(unsettled)) if failure.code != Code::PreconditionFailed => {
                 unsettled.is_uncertain |= failure.happened != Happened::No;
                 if let Verdict::Ack = verdict {
-                    unsettled.verdict = DROPPED;
+                    unsettled.verdict = Verdict::Nak(None, format!("ack failed: {failure}").into());
                 }
             }
             (Err(failure), Some(Unsettled { is_uncertain: true, .. })) => {
@@ -272,6 +273,16 @@ impl Delivery {
             _ => *state = None,
         }
         result
+    }
+
+    /// Sets the reason of the nak that is sent if the delivery is dropped.
+    #[doc(hidden)]
+    pub fn note_error(&self, text: &str) {
+        if let Some(Unsettled { verdict: Verdict::Nak(_, reason), .. }) =
+            &mut *self.settlement.lock()
+        {
+            *reason = cut_error(text).to_owned().into();
+        }
     }
 
     /// Drops the delivery without an ack or nak, for a worker that has already left.
@@ -292,6 +303,8 @@ impl Delivery {
 impl Drop for Delivery {
     fn drop(&mut self) {
         let Some(verdict) = self.settlement.lock().take().map(|it| it.verdict) else { return };
+        let verdict =
+            if std::thread::panicking() && verdict == DROPPED { PANICKED } else { verdict };
         let runtime = &self.keyspace().inner().runtime;
         let (membership, op) = (Arc::clone(&self.membership), self.op(&verdict));
         runtime.spawn(async move { drop(membership.command_until_answered(op).await) });
