@@ -17,14 +17,37 @@ def test_lock_excludes_and_fences(keys):
     assert held.valid_for == 0
     with pytest.raises(RuntimeError, match="acquire it again"), held:
         pass
-    with pytest.raises(ValueError, match="keys only"):
-        guarded.stream("jobs")
+    with pytest.raises(atoll.PreconditionFailed):
+        guarded.stream("jobs").create()
     with keys.lock("report", wait=5) as second:
         assert second.token > held.token
         keys.guarded_by(second).put("a", "2")
         for key in ("a", "same shard as the lock"):
             with pytest.raises(atoll.PreconditionFailed):
                 guarded.put(key, "3")
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_guard_covers_a_stream_in_another_shard(db, keys, partitions):
+    with keys.lock("report") as held:
+        jobs = keys.guarded_by(held).stream("jobs")
+        jobs.create(work=True, partitions=partitions)
+        assert jobs.publish("a").offset == 1
+    with jobs.consume("mailer") as worker:
+        job = worker.next(60)
+        for write in (
+            lambda: jobs.publish("b"),
+            lambda: jobs.publish_job("b"),
+            lambda: db.transaction(lambda tx: tx.publish(jobs, "b")),
+            lambda: db.transaction(lambda tx: tx.ack(job)),
+            job.ack,
+            jobs.purge_jobs,
+            jobs.delete,
+        ):
+            with pytest.raises(atoll.PreconditionFailed):
+                write()
+        job.nak()
+    assert jobs.count() == 1
 
 
 def test_free_lock_is_granted_without_a_wait(cluster, keys):

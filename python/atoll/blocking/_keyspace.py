@@ -36,7 +36,7 @@ class Keyspace:
         """Returns the keyspace with fenced writes, which raise PreconditionFailed if `held` is out of date.
 
         In the lock's shard, and in a transaction, the lock must still be held. In other shards a write is refused
-        once a later holder has written the key.
+        once a later holder has written the key. A publish or an ack on its streams always needs the lock.
         """
         return self._derive(self._native.guarded_by(held._native), held)
 
@@ -161,9 +161,7 @@ class Keyspace:
 
     def stream(self, name: Data) -> Stream:
         """Returns a stream, without a request."""
-        if self._guards:
-            raise ValueError("a guard covers keys only: publish in a transaction with `guarded_by`")
-        return Stream(self._native.stream(name), self.name, name)
+        return Stream(self._native.stream(name), self.name, name, self._guards)
 
 
 def _pairs(given: Any) -> Iterator[tuple[Data, Data]]:

@@ -29,6 +29,7 @@ from ..values import (
     StreamInfo,
 )
 from ._feed import Feed, has_crashed
+from ._locks import HeldLock
 from ._run import opening, run
 
 T = TypeVar("T")
@@ -37,7 +38,8 @@ T = TypeVar("T")
 class Stream:
     """A durable sequence of messages."""
 
-    def __init__(self, native: _native.Stream, keyspace: str, name: Data) -> None:
+    def __init__(self, native: _native.Stream, keyspace: str, name: Data, guards: tuple[HeldLock, ...] = ()) -> None:
+        self._guards = guards
         self._native = native
         self.keyspace = keyspace
         self.name = name

@@ -79,10 +79,10 @@ class Transaction:
             raise RuntimeError("the transaction has ended: use it only inside its function")
         return self._open
 
-    def _to_write(self, keyspace: Keyspace | str) -> str:
-        for held in () if isinstance(keyspace, str) else keyspace._guards:
+    def _to_write(self, target: Keyspace | Stream | str) -> str:
+        for held in () if isinstance(target, str) else target._guards:
             self.guarded_by(held)
-        return name_of(keyspace)
+        return target.keyspace if isinstance(target, Stream) else name_of(target)
 
     def get(self, keyspace: Keyspace | str, key: Data) -> bytes | None:
         """Returns the value, or None."""
@@ -164,12 +164,14 @@ class Transaction:
         """Appends a message, as `Stream.publish_job` does. After the commit, the result tells of a duplicate."""
         message = (body, key, id, list((headers or {}).items()), delay)
         if at is not None:
-            return Publication(self._native.publish_at(stream.keyspace, stream.name, message, due_time(at, delay)))
-        return Publication(self._native.publish(stream.keyspace, stream.name, message))
+            return Publication(
+                self._native.publish_at(self._to_write(stream), stream.name, message, due_time(at, delay))
+            )
+        return Publication(self._native.publish(self._to_write(stream), stream.name, message))
 
     def cancel_job(self, stream: Stream, job_id: Data) -> Cancellation:
         """Cancels a job, as `Stream.cancel_job` does. The transaction also commits if that comes too late."""
-        return Cancellation(self._native.cancel_job(stream.keyspace, stream.name, job_id))
+        return Cancellation(self._native.cancel_job(self._to_write(stream), stream.name, job_id))
 
     def ack(self, delivery: Delivery) -> None:
         """Acknowledges a message. If another worker has it by then, the transaction raises PreconditionFailed."""

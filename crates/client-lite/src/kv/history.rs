@@ -104,6 +104,7 @@ impl Keyspace {
     }
 
     async fn apply_to_each_shard(&self, op: HistoryOp) -> Result<(), Failure> {
+        self.confirm_guards().await?;
         let apply = async |shard| {
             let op = Op::History(op.clone());
             self.inner().command(Where::Shard(shard), op, self.deadline()).await.map(drop)

@@ -151,8 +151,11 @@ impl Keyspace {
         self
     }
 
-    /// Makes every put, delete, transaction and batch through this handle conditional on the lock
-    /// being held with this fencing token. The server checks it. All added guards must hold.
+    /// Makes every put, delete, transaction, batch, publish and ack through this handle conditional on
+    /// the lock being held with this fencing token. The server checks it. All added guards must hold.
+    ///
+    /// Other changes of streams and settings check the lock just before their request. Reads, naks,
+    /// leases and other locks need no guard.
     ///
     /// A failed guard returns `PreconditionFailed` with the lock, the given token and the known
     /// state. A lock with several holders should only guard keys in its own shard: elsewhere the
@@ -177,6 +180,17 @@ impl Keyspace {
             return op;
         }
         Op::Guarded(GuardedOp { guards: self.guards.to_vec(), op: Box::new(op) })
+    }
+
+    /// As `guard`, for a raw command. If it can't carry guards, they are checked now.
+    pub(crate) async fn guard_any(&self, op: Op) -> Result<Op, Failure> {
+        match op {
+            _ if self.guards.is_empty() => Ok(op),
+            Op::Put(_) | Op::ExpiringPut(..) | Op::Increment(_) | Op::Delete(_) | Op::Txn(_) => {
+                Ok(self.guard(op))
+            }
+            _ => self.confirm_guards().await.map(|()| op),
+        }
     }
 
     pub(crate) fn guards(&self) -> &[Guard] {
@@ -373,6 +387,7 @@ impl Keyspace {
     /// As [`Keyspace::put`].
     pub async fn compact(&self, keep: u64) -> Result<Vec<(ShardId, Revision)>, Failure> {
         let deadline = self.deadline();
+        self.confirm_guards().await?;
         loop {
             match self.compact_shards(keep, deadline).await {
                 // A shard was merged meanwhile.
@@ -456,17 +471,12 @@ impl Keyspace {
         let dest = Where::Key { keyspace: self.target(), key };
         let Command { id, op } = command;
         let op = match op {
-            op @ (Op::Put(_)
-            | Op::ExpiringPut(..)
-            | Op::Increment(_)
-            | Op::Delete(_)
-            | Op::Txn(_)) => self.guard(op),
             Op::Lease(op) => {
                 let home = self.part_key(key).await?;
                 return self.send_lease_op(&home, (id, op)).await;
             }
             op @ Op::Lock(_) => self.with_owner(op),
-            op => op,
+            op => self.guard_any(op).await?,
         };
         Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
     }

@@ -261,6 +261,7 @@ impl Loader {
     }
 
     async fn command(&self, key: &Bytes, op: Op) -> Result<(), Failure> {
+        self.keyspace.confirm_guards().await?;
         let shard = Where::Key { keyspace: self.keyspace.target(), key };
         self.keyspace.inner().command(shard, op, self.keyspace.deadline()).await.map(drop)
     }

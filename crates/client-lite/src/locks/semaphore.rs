@@ -65,6 +65,7 @@ impl Semaphore {
     /// # Errors
     /// `AlreadyExists` for the name of a lock that is in use, and as [`Keyspace::put`].
     pub async fn set_limit(&self, permits: u64) -> Result<(), Failure> {
+        self.spec.keyspace.confirm_guards().await?;
         let op = LockOp::SetSemaphore { lock: self.spec.name.clone(), limit: permits };
         self.spec.keyspace.lock_command(op).await.map(drop)
     }

@@ -119,7 +119,10 @@ async fn send(stream: &Stream, batch: Vec<Ack>) {
 async fn send_together(stream: &Stream, batch: &[Ack]) -> Option<Result<(), Failure>> {
     let (keyspace, home) = (&stream.keyspace, stream.home());
     // Older nodes refuse such a transaction on a full disk.
-    if batch.len() == 1 || !keyspace.inner().map.load().catalog.format().has(Feature::BatchedAcks) {
+    if batch.len() == 1
+        || stream.is_guarded()
+        || !keyspace.inner().map.load().catalog.format().has(Feature::BatchedAcks)
+    {
         return None;
     }
     let step = |it: &Ack| TxnStep::Stream(StreamStep::Ack(it.delivery.clone()));

@@ -59,6 +59,7 @@ impl Stream {
             let text = "a stream needs at least 1 partition, and max bytes of at least 1";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
+        self.keyspace.confirm_guards().await?;
         let (credentials, request) = (&self.keyspace.inner().links.credentials(), &request);
         let send = |channel: Channel| async move {
             let call = credentials.call(&channel, |token| async {

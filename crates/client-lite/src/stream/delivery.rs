@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::queued_job::{QueuedJobId, cut_error};
+use atoll_api::refusal::Refusal;
 use atoll_api::{Delivery as Given, DeliveryId, Message, StreamOp};
 use atoll_base::{Code, Failure, Happened};
 use atoll_client_connection::clock::millis;
@@ -261,7 +262,9 @@ impl Delivery {
         let mut result = result.map_err(|it| stream.keyspace.lost_if_replaced(it));
         let mut state = self.settlement.lock();
         match (&mut result, &mut *state) {
-            (Err(failure), Some(unsettled)) if failure.code != Code::PreconditionFailed => {
+            (Err(failure), Some(unsettled))
+                if failure.code != Code::PreconditionFailed || is_lock_lost(failure) =>
+            {
                 unsettled.is_uncertain |= failure.happened != Happened::No;
                 if let Verdict::Ack = verdict {
                     unsettled.verdict = Verdict::Nak(None, format!("ack failed: {failure}").into());
@@ -307,6 +310,16 @@ impl Drop for Delivery {
             if std::thread::panicking() && verdict == DROPPED { PANICKED } else { verdict };
         let runtime = &self.keyspace().inner().runtime;
         let (membership, op) = (Arc::clone(&self.membership), self.op(&verdict));
-        runtime.spawn(async move { drop(membership.command_until_answered(op).await) });
+        let nak = self.op(&DROPPED);
+        runtime.spawn(async move {
+            if membership.command_until_answered(op).await.as_ref().is_err_and(is_lock_lost) {
+                let _ = membership.command_until_answered(nak).await;
+            }
+        });
     }
+}
+
+/// Whether a guard has refused an ack. The worker then still has the message.
+fn is_lock_lost(failure: &Failure) -> bool {
+    matches!(Refusal::of(failure), Some(Refusal::LockLost { .. }))
 }

@@ -263,6 +263,7 @@ impl Stream {
     /// # Errors
     /// `NotFound` if the stream does not exist; otherwise as [`Keyspace::put`].
     pub async fn delete(&self) -> Result<(), Failure> {
+        self.keyspace.confirm_guards().await?;
         let is_visible = self.confirmed().await.is_some();
         // A pending stream can be deleted too, but it hides no ordinary one.
         if let Some(record) = self.record()
@@ -379,6 +380,10 @@ impl Stream {
         Self { keyspace: self.keyspace.bound_to(id), name: self.name.clone() }
     }
 
+    fn is_guarded(&self) -> bool {
+        !self.keyspace.guards().is_empty()
+    }
+
     /// The routing key of the stream.
     fn home(&self) -> Bytes {
         stream_home(&self.name)
@@ -395,6 +400,11 @@ impl Stream {
         let home = self.home();
         let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let deadline = self.keyspace.deadline();
+        if self.is_guarded()
+            && let Some(reply) = self.keyspace.guard_stream_op(&op).await?
+        {
+            return Ok(Reply::Stream(reply));
+        }
         let op = self.keyspace.with_owner(Op::Stream(op));
         Ok(self.keyspace.inner().command(dest, op, deadline).await?.reply)
     }

@@ -16,6 +16,10 @@ use super::queues::{Name, Waiting};
 /// Queues a message and waits for the result of its batch.
 pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
     super::check_message(&message)?;
+    if stream.is_guarded() {
+        // A batch is shared with handles that have other guards.
+        return Ok(Box::pin(stream.publish_all(vec![message])).await?[0]);
+    }
     let Some(known) = stream.known() else { return send(stream, message).await };
     match send(stream, message.clone()).await {
         // The stream was created again or restored, with other partitions.

@@ -49,6 +49,7 @@ impl Stream {
     /// over 1,024 patterns in the cluster, and as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn set_subjects(&self, patterns: &[impl AsRef<str>]) -> Result<(), Failure> {
         let patterns = parse(patterns)?;
+        self.keyspace.confirm_guards().await?;
         self.check_feedable().await?;
         self.store_subjects(&patterns).await
     }

@@ -5,6 +5,7 @@ mod changes;
 mod contention;
 pub(crate) mod coordinator;
 mod delegate;
+mod guards;
 mod increment;
 pub(crate) mod once;
 pub(crate) mod publication;
@@ -156,7 +157,10 @@ impl Keyspace {
 
     async fn decide(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Refused> {
         let terms = Terms { user: self.user.as_deref(), ..Terms::until(self.deadline()) };
-        let id = self.inner().keyspace_id(self.name(), terms.deadline).await?;
+        let id = match self.bound_id {
+            Some(id) => id,
+            None => self.inner().keyspace_id(self.name(), terms.deadline).await?,
+        };
         let plan = Plan { guards: self.guards().to_vec(), ..Plan::of(id, op) };
         self.inner().decide(&plan, terms).await
     }
@@ -285,7 +289,12 @@ impl Txn {
     /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
     /// transaction fails with `PreconditionFailed`.
     #[must_use]
-    pub fn ack(self, delivery: &Delivery) -> Self {
+    pub fn ack(mut self, delivery: &Delivery) -> Self {
+        for guard in delivery.keyspace().guards() {
+            if !self.home.guards().contains(guard) {
+                self.home = self.home.guarded_by(guard.clone());
+            }
+        }
         self.settle(delivery, StreamStep::Ack(delivery.own_id()))
     }
 

@@ -368,6 +368,9 @@ impl Transaction {
     /// Acknowledges a message when the transaction is committed. If another worker has it by then,
     /// the transaction fails with `PreconditionFailed`.
     pub fn ack(&self, delivery: &Delivery) {
+        for guard in delivery.keyspace().guards() {
+            self.guarded_by(guard.clone());
+        }
         self.settle(delivery, StreamStep::Ack(delivery.own_id()));
     }
 
@@ -392,7 +395,10 @@ impl Transaction {
     /// Makes the writes conditional on a lock, as
     /// [`Keyspace::guarded_by`](crate::Keyspace::guarded_by) does.
     pub fn guarded_by(&self, guard: Guard) {
-        self.lock().guards.push(guard);
+        let mut state = self.lock();
+        if !state.guards.contains(&guard) {
+            state.guards.push(guard);
+        }
     }
 
     pub(super) async fn keyspace_id(&self, keyspace: &str) -> Result<KeyspaceId, Failure> {

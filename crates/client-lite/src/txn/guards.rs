@@ -1,0 +1,83 @@
+//! Guards for commands that have no field for them.
+
+use atoll_api::queue_op::QueueOp;
+use atoll_api::{NewMessage, StreamOp, StreamReply, StreamStep, TxnOp, TxnResult, TxnStep};
+use atoll_base::{Code, Failure, Happened, Timestamp};
+use atoll_client_connection::link::BoxFuture;
+use atoll_cluster::txn::Plan;
+use bytes::Bytes;
+
+use super::terms::Terms;
+use super::when;
+use crate::kv::keyspace::Keyspace;
+
+impl Keyspace {
+    /// Fails unless the handle's locks are held now. For changes that no transaction can make.
+    pub(crate) fn confirm_guards(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let deadline = self.deadline();
+            for guard in self.guards() {
+                // A transaction needs a key. The result of the comparison does not matter.
+                let compares = vec![(guard.keyspace, when::missing(guard.lock.clone()))];
+                let plan = Plan { compares, guards: vec![guard.clone()], ..Plan::default() };
+                let checked = Box::pin(self.inner().decide(&plan, Terms::until(deadline))).await;
+                checked.map_err(|it| it.0.with_happened(Happened::No))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Applies a publish or an ack as a guarded transaction. `None` means that the caller may send
+    /// the command itself.
+    pub(crate) fn guard_stream_op<'a>(
+        &'a self,
+        op: &'a StreamOp,
+    ) -> BoxFuture<'a, Result<Option<StreamReply>, Failure>> {
+        Box::pin(async move {
+            match op {
+                StreamOp::Publish { stream, messages } => {
+                    self.publish_guarded(stream, messages, None).await.map(Some)
+                }
+                StreamOp::Queue { stream, op: QueueOp::PublishAt { messages, due } } => {
+                    self.publish_guarded(stream, messages, Some(*due)).await.map(Some)
+                }
+                StreamOp::Ack(delivery) => {
+                    let then = vec![TxnStep::Stream(StreamStep::Ack(delivery.clone()))];
+                    self.transact_op(TxnOp { then, ..TxnOp::default() }).await?;
+                    Ok(Some(StreamReply::Done))
+                }
+                // A former holder must still be able to give its messages back.
+                StreamOp::Join(_)
+                | StreamOp::Report(_)
+                | StreamOp::Leave { .. }
+                | StreamOp::Nak { .. }
+                | StreamOp::Fail { .. } => Ok(None),
+                _ => self.confirm_guards().await.map(|()| None),
+            }
+        })
+    }
+
+    async fn publish_guarded(
+        &self,
+        stream: &Bytes,
+        messages: &[NewMessage],
+        due: Option<Timestamp>,
+    ) -> Result<StreamReply, Failure> {
+        let step = |message: NewMessage| match due {
+            Some(due) => StreamStep::PublishAt { stream: stream.clone(), message, due },
+            None => StreamStep::Publish { stream: stream.clone(), message },
+        };
+        let then = messages.iter().cloned().map(step).map(TxnStep::Stream).collect();
+        let mut appended = Vec::new();
+        for result in self.transact_op(TxnOp { then, ..TxnOp::default() }).await?.results {
+            if let TxnResult::Stream(StreamReply::Published(some)) = result {
+                appended.extend(some);
+            }
+        }
+        if appended.len() != messages.len() {
+            let text = "the messages were published, but the response with their offsets was lost";
+            return Err(Failure::new(Code::ReplyForgotten, text).with_happened(Happened::Yes));
+        }
+        Ok(StreamReply::Published(appended))
+    }
+}
