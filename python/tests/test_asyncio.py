@@ -135,3 +135,14 @@ def test_message_of_a_cancelled_transaction_comes_again(cluster, keys):
             assert (await worker.next(60)).body == b"task"
 
     asyncio.run(main())
+
+
+def test_publishes_of_one_key_keep_their_order(cluster, keys):
+    async def main():
+        async with atoll.aio.connect(cluster.endpoints) as db:
+            jobs = db.keyspace(keys.name).stream("jobs")
+            await jobs.create()
+            await asyncio.gather(*((jobs.publish if n % 4 else jobs.publish_job)(str(n), key="a") for n in range(12)))
+            assert [int(it.body) async for it in jobs.read()] == list(range(12))
+
+    asyncio.run(main())

@@ -1,6 +1,7 @@
 //! Reads when keys expire: their stored time, or the end of their lease unless that is renewed.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{Expiries, KeyEnd, KeyValue, RangeQuery};
@@ -11,6 +12,7 @@ use futures_util::future::try_join_all;
 
 use super::keyspace::{GetResponse, Keyspace, ReadOptions};
 use crate::rpc::call::{Where, unexpected};
+use crate::rpc::key_order::Turn;
 
 /// Leases whose end a scan remembers.
 const LEASES_MAX: usize = 100_000;
@@ -59,7 +61,10 @@ impl Keyspace {
         let query = RangeQuery { at, ..RangeQuery::new(key.clone(), KeyEnd::Single) };
         let dest = Where::Key { keyspace: self.target(), key: &key };
         let body = RequestBody::ExpiringRange { query, consistency, user: None };
-        let (shard, response) = self.send(dest, body, self.deadline()).await?;
+        let (turn, deadline) = self.turn(&key, options.access()).await?;
+        let (shard, response) =
+            Turn::run(turn.as_ref(), pin!(self.send(dest, body, deadline))).await?;
+        drop(turn);
         let (mut page, stored, staleness) =
             response.into_page().map_err(|other| unexpected("a get", &other))?;
         let mut times = ExpiryTimes::default();

@@ -1,5 +1,7 @@
 //! The keyspace handle: single-key reads and writes, and the entry point to other operations.
 
+use std::hash::Hash;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use tokio::time::Instant;
 use super::leaderless::session::LeaderlessOptions;
 use crate::client::Client;
 use crate::rpc::call::{Applied, Inner, Where, unexpected};
+use crate::rpc::key_order::{Access, Turn};
 use crate::rpc::keys::Keys;
 use crate::rpc::map::KeyspaceRef;
 
@@ -84,6 +87,13 @@ pub struct ReadOptions {
 impl Default for ReadOptions {
     fn default() -> Self {
         Self { consistency: Consistency::Linearizable, at: None }
+    }
+}
+
+impl ReadOptions {
+    /// A read that may return an old value waits for no write.
+    pub(crate) fn access(self) -> Option<Access> {
+        (self == Self::default()).then_some(Access::Read)
     }
 }
 
@@ -208,6 +218,27 @@ impl Keyspace {
         }
     }
 
+    /// Waits for the task's earlier calls on a key, and returns the deadline of this call. A call
+    /// without `access` is not ordered.
+    pub(crate) async fn turn(
+        &self,
+        key: impl Hash,
+        access: Option<Access>,
+    ) -> Result<(Option<Turn<'_>>, Instant), Failure> {
+        let mut deadline = self.deadline();
+        // One task of a node may serve many callers, who must not wait for each other.
+        let Some(access) = access.filter(|_| self.inner().own_node.is_none()) else {
+            return Ok((None, deadline));
+        };
+        let mut turn = self.inner().key_order.enter((&self.name, key), access);
+        if turn.must_wait() {
+            // A long burst does not fail, unless the handle has its own timeout.
+            let extension = self.timeout.is_none().then_some(self.inner().options.timeout);
+            deadline = Box::pin(turn.wait(deadline, extension)).await?;
+        }
+        Ok((Some(turn), deadline))
+    }
+
     /// Sets a key. Costs one round trip to a majority of the shard's replicas.
     ///
     /// # Errors
@@ -293,7 +324,8 @@ impl Keyspace {
         let dest = Where::Key { keyspace: self.target(), key: &key };
         let ReadOptions { at, consistency } = options;
         let body = RequestBody::Get { key: key.clone(), at, consistency };
-        match self.send(dest, body, self.deadline()).await? {
+        let (turn, deadline) = self.turn(&key, options.access()).await?;
+        match Turn::run(turn.as_ref(), pin!(self.send(dest, body, deadline))).await? {
             (shard, ResponseBody::Get { kv, revision, staleness }) => {
                 Ok(GetResponse { kv, shard, revision, staleness })
             }
@@ -483,7 +515,8 @@ impl Keyspace {
 
     pub(crate) async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
         let dest = Where::Key { keyspace: self.target(), key };
-        self.send_command(dest, self.guard(op), self.deadline()).await
+        let (turn, deadline) = self.turn(key, Some(Access::Write)).await?;
+        Turn::run(turn.as_ref(), pin!(self.send_command(dest, self.guard(op), deadline))).await
     }
 }
 

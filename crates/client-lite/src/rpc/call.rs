@@ -27,6 +27,7 @@ use tokio::time::Instant;
 pub(crate) use atoll_cluster::call::unexpected;
 
 use super::bulk::is_waiting_for_rate_quotas;
+use super::key_order::KeyOrder;
 use super::keys::Keys;
 use super::map::{KeyspaceRef, Outcome, Route, ShardMap};
 
@@ -49,6 +50,7 @@ pub(crate) struct Inner {
     pub(crate) refresh: Notify,
     /// The result of the watcher's last catalog read.
     pub(crate) outcome: watch::Receiver<Outcome>,
+    pub(crate) key_order: KeyOrder,
     refreshes: AtomicU64,
     calls: AtomicU64,
     retries: Mutex<Retries>,
@@ -97,6 +99,7 @@ impl Inner {
             map: ArcSwap::from_pointee(map),
             refresh: Notify::new(),
             outcome,
+            key_order: KeyOrder::default(),
             refreshes: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             transactions: watch::Sender::new(0),

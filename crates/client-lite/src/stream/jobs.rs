@@ -1,5 +1,6 @@
 //! Lists and changes the jobs of a queue.
 
+use std::pin::pin;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::queue_op::{FoundJobs, JobsQuery, QueueOp, QueueReply, SelectJobs};
@@ -17,6 +18,7 @@ use futures_util::future::{join_all, try_join_all};
 use super::Stream;
 use super::partitions::{each, spread_over};
 use crate::rpc::call::unexpected;
+use crate::rpc::key_order::{Access, Turn};
 
 /// A page ends after so many queries, or after the query with which it reaches so many bytes.
 const PAGE_QUERIES_MAX: usize = 512;
@@ -39,8 +41,8 @@ impl PublishedJob {
 }
 
 impl Stream {
-    /// As [`Stream::publish`], and returns the id of the job. Concurrent calls are neither batched nor
-    /// ordered; for many jobs use [`Stream::publish_with_partitions`] and [`QueuedJobId::new`].
+    /// As [`Stream::publish`], and returns the id of the job. Concurrent calls are not batched, and are
+    /// ordered only by key; for many jobs use [`Stream::publish_with_partitions`] and [`QueuedJobId::new`].
     ///
     /// # Errors
     /// As [`Stream::publish`].
@@ -205,6 +207,18 @@ impl Stream {
         due: Option<Timestamp>,
     ) -> Result<PublishedJob, Failure> {
         super::check_message(message)?;
+        let key = super::order_key(message);
+        let access = (!key.is_empty()).then_some(Access::Write);
+        let (turn, deadline) = self.keyspace.turn((&self.name, key), access).await?;
+        let stream = self.until(deadline);
+        Turn::run(turn.as_ref(), pin!(stream.append_job(message, due))).await
+    }
+
+    async fn append_job(
+        &self,
+        message: &NewMessage,
+        due: Option<Timestamp>,
+    ) -> Result<PublishedJob, Failure> {
         self.routed(|record| async move {
             let partition = record.as_ref().map(|it| spread_over(it.count)(message));
             let (part, _) = self.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;

@@ -384,6 +384,12 @@ impl Stream {
         !self.keyspace.guards().is_empty()
     }
 
+    /// This handle, with the time until `deadline` as its timeout.
+    fn until(&self, deadline: tokio::time::Instant) -> Self {
+        let left = deadline.saturating_duration_since(tokio::time::Instant::now());
+        Self { keyspace: self.keyspace.clone().with_timeout(left), name: self.name.clone() }
+    }
+
     /// The routing key of the stream.
     fn home(&self) -> Bytes {
         stream_home(&self.name)
@@ -426,6 +432,11 @@ impl Stream {
             (_, other) => Err(unexpected("a stream query", &other)),
         }
     }
+}
+
+/// The messages that share this stay in order, unless it is empty.
+fn order_key(message: &NewMessage) -> &Bytes {
+    if message.key.is_empty() { &message.subject } else { &message.key }
 }
 
 /// Refuses a message for which the shard would refuse its whole batch.

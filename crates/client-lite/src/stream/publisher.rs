@@ -3,40 +3,66 @@
 //! passes its messages on to those of the partitions, so a slow partition delays no other.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
 use atoll_api::{Appended, NewMessage};
 use atoll_base::{Code, Failure};
 use atoll_cluster::catalog::partitions::Partitions;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Stream;
 use super::partitions::{is_missing, spread_over};
 use super::queues::{Name, Waiting};
+use crate::rpc::key_order::{Access, Turn};
 
 /// Queues a message and waits for the result of its batch.
 pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
     super::check_message(&message)?;
+    let key = super::order_key(&message);
+    let access = match stream.is_guarded() {
+        true => Some(Access::Write),
+        false => (!key.is_empty()).then_some(Access::Batched),
+    };
+    let (turn, deadline) = stream.keyspace.turn((&stream.name, key), access).await?;
+    let turn = turn.as_ref();
+    Turn::run(turn, pin!(publish_in_turn(stream, message, turn, deadline))).await
+}
+
+async fn publish_in_turn(
+    stream: &Stream,
+    message: NewMessage,
+    turn: Option<&Turn<'_>>,
+    deadline: Instant,
+) -> Result<Appended, Failure> {
     if stream.is_guarded() {
         // A batch is shared with handles that have other guards.
-        return Ok(Box::pin(stream.publish_all(vec![message])).await?[0]);
+        return Ok(Box::pin(stream.until(deadline).publish_all(vec![message])).await?[0]);
     }
-    let Some(known) = stream.known() else { return send(stream, message).await };
-    match send(stream, message.clone()).await {
+    let Some(known) = stream.known() else { return send(stream, message, turn, deadline).await };
+    match send(stream, message.clone(), turn, deadline).await {
         // The stream was created again or restored, with other partitions.
         Err(failure)
             if is_missing(&failure)
                 && Box::pin(stream.confirmed()).await.as_ref() != Some(&known) =>
         {
-            send(stream, message).await
+            send(stream, message, turn, deadline).await
         }
         result => result,
     }
 }
 
-async fn send(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
+async fn send(
+    stream: &Stream,
+    message: NewMessage,
+    turn: Option<&Turn<'_>>,
+    deadline: Instant,
+) -> Result<Appended, Failure> {
     let (sender, appended) = oneshot::channel();
-    enqueue(stream, (message, sender));
-    let deadline = stream.keyspace.deadline();
+    enqueue(stream, (message, sender, deadline));
+    if let Some(turn) = turn {
+        turn.on_batched();
+    }
     let late = || {
         let text = "deadline passed while the message waited to be published";
         Failure::new(Code::DeadlineExceeded, text)
@@ -56,21 +82,21 @@ async fn publish_queue(stream: Stream, name: Name) {
     let client = stream.keyspace.client.clone();
     loop {
         let batch = client.publishers().take(&name);
-        if batch.is_empty() {
-            return;
-        }
+        // The handle that started this task may have a shorter timeout than these calls.
+        let Some(deadline) = batch.iter().map(|it| it.2).max() else { return };
         if let Some(record) = stream.known() {
             forward(&stream, &record, batch);
             continue;
         }
-        let result = stream.append(batch.iter().map(|it| it.0.clone()).collect()).await;
+        let result =
+            stream.until(deadline).append(batch.iter().map(|it| it.0.clone()).collect()).await;
         if result.as_ref().is_err_and(is_missing)
             && let Some(record) = Box::pin(stream.confirmed()).await
         {
             forward(&stream, &record, batch);
             continue;
         }
-        for (at, (_, sender)) in batch.into_iter().enumerate() {
+        for (at, (_, sender, _)) in batch.into_iter().enumerate() {
             // The caller may have been cancelled.
             let _ = sender.send(result.as_ref().map(|all| all[at]).map_err(Clone::clone));
         }

@@ -8,8 +8,10 @@ use atoll_api::{Appended, NewMessage};
 use atoll_base::Failure;
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-pub(crate) type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
+/// A message, its caller, and the deadline of its call.
+pub(crate) type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>, Instant);
 
 /// Keyspace and stream.
 pub(crate) type Name = (std::sync::Arc<str>, Bytes);
@@ -38,7 +40,7 @@ impl Publishers {
         let mut queues = self.lock();
         let Some(queue) = queues.get_mut(name) else { return Vec::new() };
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some((message, _)) = queue.front()
+        while let Some((message, ..)) = queue.front()
             && (batch.len() as u64) < MESSAGES_PER_PUBLISH_MAX
         {
             bytes += message.cost();

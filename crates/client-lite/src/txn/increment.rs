@@ -1,5 +1,7 @@
 //! Atomic additions to the numbers in strict keyspaces.
 
+use std::pin::pin;
+
 use atoll_api::increment::Increment;
 use atoll_api::{Reply, TxnStep};
 use atoll_base::Failure;
@@ -7,7 +9,8 @@ use bytes::Bytes;
 
 use super::Txn;
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::call::unexpected;
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::key_order::{Access, Turn};
 
 impl Keyspace {
     /// Adds to the decimal number that is a key's value, and returns the new number. A missing key
@@ -50,7 +53,22 @@ impl Keyspace {
     /// As [`Keyspace::increment_with`], and returns the whole reply.
     #[doc(hidden)]
     pub async fn send_increment(&self, increment: Increment) -> Result<Reply, Failure> {
-        Ok(self.command(&increment.key.clone(), increment.into()).await?.reply)
+        let key = increment.key.clone();
+        let arguments = (&key, increment.amount, increment.min, increment.max, increment.ttl_ms);
+        let access = Access::Increment(self.inner().key_order.hash_of(arguments));
+        let (turn, deadline) = self.turn(&key, Some(access)).await?;
+        let dest = Where::Key { keyspace: self.target(), key: &key };
+        let op = self.guard(increment.into());
+        let applied = Turn::run(turn.as_ref(), pin!(self.send_command(dest, op, deadline))).await;
+        let reply = applied.map(|it| it.reply);
+        let Some(turn) = turn else { return reply };
+        let own = match reply {
+            Ok(Reply::Incremented { revision, number, .. }) => Ok((revision, number)),
+            Err(failure) if Increment::is_out_of_bounds(&failure) => Err(failure),
+            other => return other,
+        };
+        let (revision, number) = turn.exchange(own, deadline).await?;
+        Ok(Reply::Incremented { revision, key, number })
     }
 }
 

@@ -582,3 +582,14 @@ async fn leader_without_an_address_does_not_keep_the_client_at_a_dead_voter() {
     fake.move_leader(2, 3);
     keys.put("a", "2").await.unwrap();
 }
+
+#[tokio::test]
+async fn retried_write_keeps_its_place_on_its_key() {
+    let fake = Fake::new(3);
+    let keys = fake.client().await.keyspace("default");
+    fake.fault(Fault::Refuse(Code::NoLeader));
+    let (first, second, read) =
+        tokio::join!(biased; keys.put("a", "1"), keys.put("a", "2"), keys.get("a"));
+    assert!(first.unwrap().revision < second.unwrap().revision);
+    assert_eq!(read.unwrap().unwrap().value, "2");
+}

@@ -4,6 +4,7 @@ mod collections;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use atoll_api::{Command, KeyEnd, Op, Write};
@@ -24,6 +25,7 @@ pub use session::SessionToken;
 use super::batch::{BYTES_MAX, BatchResponse, STEPS_MAX};
 use super::keyspace::Keyspace;
 use crate::rpc::call::{Applied, Where, unexpected};
+use crate::rpc::key_order::{Access, Turn};
 use crate::rpc::map::Route;
 use session::Session;
 
@@ -111,7 +113,13 @@ impl Keyspace {
             ));
         };
         let dest = Where::Key { keyspace: self.target(), key };
-        Ok(self.request(dest, op, self.deadline()).await?.1)
+        let access = match op.is_write() {
+            false => Access::Read,
+            true if op.is_repeatable() => Access::Write,
+            true => Access::Addition,
+        };
+        let (turn, deadline) = self.turn(key, Some(access)).await?;
+        Ok(Turn::run(turn.as_ref(), pin!(self.request(dest, op, deadline))).await?.1)
     }
 
     /// Applies one write. Also returns whether it removed a version.
