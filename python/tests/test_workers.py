@@ -117,3 +117,23 @@ def test_failed_ack_is_repeated_or_the_message_comes_again(node, is_repeated):
             with suppress(atoll.Unavailable, atoll.Timeout):
                 job.ack()
         assert worker.next(LONG).body == (b"second" if is_repeated else b"first")
+
+
+def test_close_only_logs_the_messages_of_a_broken_connection(node, caplog):
+    with atoll.connect(node.address, timeout=LONG) as db:
+        db.publish("news", "a")
+        node.kill()
+        node.start()
+        db.subscribe("other").close()
+    assert "may be lost" in caplog.text
+
+
+def test_flush_reports_the_messages_of_a_broken_connection(node):
+    with atoll.connect(node.address, timeout=LONG) as db:
+        db.publish("news", "a")
+        node.kill()
+        node.start()
+        db.subscribe("other").close()
+        with pytest.raises(atoll.Error, match="may be lost"):
+            db.flush()
+        db.flush()

@@ -3,7 +3,9 @@
 
 import inspect
 import itertools
+import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -90,11 +92,17 @@ class Client(Resource):
     def _close(self, *, has_crashed: bool) -> None:
         native, self._open = self._open, None
         outbox, self._outbox = self._outbox, None
+        is_handling_error = sys.exc_info()[1] is not None
         if native is not None:
             try:
                 if outbox is not None:
                     outbox.flushed = outbox.published
                     run(native.flush())
+            except Error as error:
+                # Messages arrive at most once, so a connection that broke earlier does not fail the program.
+                if error.code != "indeterminate" and not is_handling_error:
+                    raise
+                logging.getLogger("atoll").warning("messages of publish may be lost: %s", error)
             finally:
                 run(native.close(has_crashed))
 

@@ -56,6 +56,12 @@ struct State {
     requests: BTreeMap<String, Waiting<SubjectMessage>>,
     flushes: BTreeMap<u64, Waiting<()>>,
     has_inbox: bool,
+    /// The messages that were sent, without requests.
+    published: u64,
+    /// How many of them a flush has confirmed, or reported as possibly lost.
+    reported: u64,
+    /// The value of `published` when a connection last broke.
+    published_at_break: u64,
     /// The first message that was refused since the last [`SubjectConnection::take_denial`].
     denial: Option<Failure>,
 }
@@ -97,15 +103,22 @@ impl SubjectConnection {
     async fn send(&self, frame: Frame, deadline: Instant) -> Result<(), Failure> {
         self.task.get_or_init(|| tokio::spawn(Arc::clone(&self.shared).run()));
         let mut link = self.shared.link.subscribe();
-        let mut request = pb::SubjectsRequest { frame: Some(frame) };
+        let is_message =
+            matches!(&frame, Frame::Publish(it) if !it.reply.starts_with(&self.shared.inbox));
+        let request = pb::SubjectsRequest { frame: Some(frame) };
         let sent = async {
             loop {
                 let up = link.wait_for(|link| matches!(link, LinkState::Up(_))).await;
                 let Ok(LinkState::Up(frames)) = up.map(|link| link.clone()) else { return };
-                match frames.send(request).await {
-                    Ok(()) => return,
-                    // Not sent: the connection has ended.
-                    Err(mpsc::error::SendError(back)) => request = back,
+                if let Ok(permit) = frames.reserve().await {
+                    // Under the lock, so that a break of this connection counts the message.
+                    let mut state = self.shared.lock();
+                    if matches!(&*self.shared.link.borrow(), LinkState::Up(it) if it.same_channel(&frames))
+                    {
+                        state.published += u64::from(is_message);
+                        permit.send(request);
+                        return;
+                    }
                 }
                 let _ = link.changed().await;
             }
@@ -203,7 +216,22 @@ impl SubjectConnection {
         }
     }
 
-    pub(super) async fn flush(&self, deadline: Instant) -> Result<(), Failure> {
+    /// As `flush`, and fails once for messages that were sent on a connection that broke.
+    pub(super) async fn flush_messages(&self, deadline: Instant) -> Result<(), Failure> {
+        let State { published, reported, .. } = *self.shared.lock();
+        self.flush(deadline).await?;
+        let mut state = self.shared.lock();
+        state.reported = state.reported.max(published);
+        let uncertain = state.published_at_break.min(published).saturating_sub(reported);
+        if uncertain == 0 {
+            return Ok(());
+        }
+        let text = format!("the connection broke, and up to {uncertain} messages may be lost");
+        let lost = Failure::new(Code::Indeterminate, text).with_happened(Happened::Maybe);
+        Err(state.denial.take().unwrap_or(lost))
+    }
+
+    async fn flush(&self, deadline: Instant) -> Result<(), Failure> {
         let (sender, flushed) = oneshot::channel();
         let flush = self.begin_flush(sender);
         let result = async {
@@ -322,7 +350,7 @@ impl Shared {
                 false => {}
             }
         }
-        drop(state);
+        state.published_at_break = state.published;
         self.link.send_replace(LinkState::Down(Some(failure)));
     }
 }

@@ -98,10 +98,11 @@ impl Client {
     /// second until its subscriptions are active on all nodes. Cancel safe: yes.
     ///
     /// # Errors
-    /// The connection error if no node is reachable in time; `Indeterminate` after a disconnect;
+    /// The connection error if no node is reachable in time; `Indeterminate` if a connection broke
+    /// during the call, or with messages that no flush had confirmed;
     /// `PermissionDenied` if a message since the last flush was dropped for a missing permission.
     pub async fn flush(&self) -> Result<(), Failure> {
-        self.subjects().flush(self.default_deadline()).await?;
+        self.subjects().flush_messages(self.default_deadline()).await?;
         self.subjects().take_denial().map_or(Ok(()), Err)
     }
 }
