@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Bytes, Consumer, Event, EventKind, Failure, MessageReader, Observation, Received, Scan,
-    SubjectMessage, Subscription, Watch,
+    SubjectMessage, Subscription, Watch, WorkInProgress,
 };
 use pyo3::prelude::*;
 use tokio::sync::{Mutex, watch};
@@ -27,6 +27,9 @@ struct Shared {
     source: Mutex<Option<Box<Source>>>,
     is_closed: watch::Sender<bool>,
     has_crashed: AtomicBool,
+    is_draining: watch::Sender<bool>,
+    /// Only a worker has it.
+    work: Option<WorkInProgress>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "it is boxed as a whole")]
@@ -43,9 +46,13 @@ pub(crate) enum Source {
 
 impl Cursor {
     pub(crate) fn new<T>(owner: &Owned<T>, source: Source) -> Self {
+        let work = match &source {
+            Source::Consumer(consumer, _) => Some(consumer.work_in_progress()),
+            _ => None,
+        };
         let source = Mutex::new(Some(Box::new(source)));
-        let (is_closed, has_crashed) = Default::default();
-        Self(owner.with(Arc::new(Shared { source, is_closed, has_crashed })))
+        let (is_closed, has_crashed, is_draining) = Default::default();
+        Self(owner.with(Arc::new(Shared { source, is_closed, has_crashed, is_draining, work })))
     }
 }
 
@@ -63,6 +70,18 @@ impl Cursor {
                     None => Ok(None),
                 }
             };
+            let next_or_drained = async {
+                let mut is_draining = shared.is_draining.subscribe();
+                let item = tokio::select! {
+                    biased;
+                    _ = is_draining.wait_for(|it| *it) => None,
+                    item = next => Some(item),
+                };
+                if item.is_none() {
+                    let _ = shared.work_finished(None).await;
+                }
+                item
+            };
             let timed_out = async {
                 match timeout {
                     Some(timeout) => tokio::time::sleep(timeout.0).await,
@@ -73,7 +92,7 @@ impl Cursor {
             let item = tokio::select! {
                 biased;
                 _ = is_closed.wait_for(|it| *it) => None,
-                item = next => Some(item),
+                item = next_or_drained => item,
                 () = timed_out => Some(Ok(shared.progress())),
             };
             match item {
@@ -81,6 +100,16 @@ impl Cursor {
                 None => shared.close().await.map(|()| None),
             }
         })
+    }
+
+    /// Hands out no more messages. `next` closes the worker once the program has none.
+    fn begin_drain(&self) -> PyResult<()> {
+        self.0.get()?.is_draining.send_replace(true);
+        Ok(())
+    }
+
+    fn work_finished(&self, timeout: Option<Seconds>) -> PyResult<Call> {
+        self.0.call(|shared| async move { shared.work_finished(timeout).await })
     }
 
     /// With `has_crashed`, the messages that a worker has handed out fail.
@@ -106,6 +135,11 @@ impl Drop for Reader<'_> {
 }
 
 impl Shared {
+    async fn work_finished(&self, timeout: Option<Seconds>) -> Result<(), Failure> {
+        let Some(work) = &self.work else { return Ok(()) };
+        work.finished(timeout.map(|it| it.0)).await
+    }
+
     /// Leaves the source to a reader that has it, and does not wait for that: in a signal handler,
     /// the reader is further up the same stack.
     async fn close(&self) -> Result<(), Failure> {

@@ -137,3 +137,17 @@ def test_flush_reports_the_messages_of_a_broken_connection(node):
         with pytest.raises(atoll.Error, match="may be lost"):
             db.flush()
         db.flush()
+
+
+def test_drain_finishes_one_message_and_returns_the_others(jobs):
+    worker = jobs.consume("mailer")
+    for job in worker:
+        worker.begin_drain()
+        assert worker.next(0) is None
+        job.ack()
+    assert [(it.workers, it.held, it.failures) for it in jobs.info().consumers] == [(0, 0, 0)]
+    worker = jobs.consume("mailer")
+    job = worker.next(LONG)
+    assert job.body == b"1"
+    with pytest.raises(atoll.Timeout, match="in progress"):
+        worker.drain(0)

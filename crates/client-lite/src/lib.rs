@@ -154,12 +154,12 @@ pub use locks::{
 };
 pub use rpc::bulk::wait_for_rate_quotas;
 pub use rpc::keys::Keys;
-#[doc(hidden)]
-pub use stream::pull;
 pub use stream::{
     Consumer, ConsumerBuilder, Delivery, MessageReader, PublishedJob, ReadBuilder, SchedulePage,
     Stream, StreamPosition,
 };
+#[doc(hidden)]
+pub use stream::{WorkInProgress, pull};
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 #[doc(hidden)]

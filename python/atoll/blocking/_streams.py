@@ -391,3 +391,19 @@ class Worker(Feed[Delivery]):
         delivery = Delivery(Message(*message), failures, native, job_id, self)
         self._given.add(delivery)
         return delivery
+
+    def drain(self, timeout: Seconds | None = None) -> None:
+        """Yields no more messages, waits until those in progress have their ack or nak, and closes the worker.
+
+        After `timeout` it closes the worker too, and raises Timeout.
+        """
+        finished = self._cursor.work_finished(timeout)
+        self.begin_drain()
+        try:
+            run(finished)
+        finally:
+            self.close()
+
+    def begin_drain(self) -> None:
+        """As `drain`, but returns at once, so a signal handler may call it. The worker's loop waits, and then ends."""
+        self._cursor.begin_drain()

@@ -445,7 +445,7 @@ pub struct Consumer {
     /// The delivery that has left the queue, and that the program gets next.
     first: Option<First>,
     away_since: AwaySince,
-    isolation: Isolation,
+    pub(super) isolation: Isolation,
     has_failed: bool,
 }
 

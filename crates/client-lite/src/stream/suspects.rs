@@ -52,6 +52,7 @@ impl Counts {
 }
 
 /// Decides when the program may get its next message.
+#[derive(Clone)]
 pub(super) struct Isolation {
     counts: watch::Sender<Counts>,
     /// The limit of a wait for a suspect without failures. It doubles with each failure.
@@ -59,6 +60,13 @@ pub(super) struct Isolation {
 }
 
 impl Isolation {
+    /// Ends once the program has settled or lost all its messages.
+    pub(super) async fn idle(&self) {
+        let mut counts = self.counts.subscribe();
+        let is_idle = |it: &Counts| it.all.values().all(Task::is_lost);
+        while timeout(CHECK_INTERVAL, counts.wait_for(is_idle)).await.is_err() {}
+    }
+
     pub(super) fn new(wait: Duration) -> Self {
         Self { counts: watch::Sender::default(), wait }
     }
