@@ -219,6 +219,7 @@ impl Scan {
     /// As [`Keyspace::get`]; `Compacted` if the scan's revision was compacted. The scan can be
     /// continued after an error.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+        crate::rpc::yielding::yield_if_due().await;
         loop {
             if let Some(kv) = self.buffer.pop_front() {
                 return Ok(Some(kv));

@@ -303,6 +303,7 @@ impl Watch {
     ///
     /// Cancel safe: yes.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Failure>> {
+        crate::rpc::yielding::yield_if_due().await;
         loop {
             self.held = HeldBytes::default();
             let (changes, held) = match self.receiver.recv().await? {

@@ -11,3 +11,4 @@ pub(crate) mod keys;
 pub(crate) mod leader_search;
 pub(crate) mod map;
 mod near_read;
+pub(crate) mod yielding;

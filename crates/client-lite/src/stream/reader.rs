@@ -125,6 +125,7 @@ impl MessageReader {
     /// `NotFound` if the stream was deleted, even if it was recreated, or if its keyspace was
     /// replaced. The call may be repeated after an error.
     pub async fn next(&mut self) -> Option<Result<Message, Failure>> {
+        crate::rpc::yielding::yield_if_due().await;
         loop {
             if let Some(message) = self.page.pop_front() {
                 return Some(Ok(message));

@@ -245,6 +245,7 @@ impl Subscription {
     /// # Errors
     /// When the cluster rejects the subscription permanently.
     pub async fn next(&mut self) -> Result<Received, Failure> {
+        crate::rpc::yielding::yield_if_due().await;
         self.mailbox.next().await
     }
 }
