@@ -23,6 +23,8 @@ const BATCH_MAX: usize = 128;
 const QUEUE_MAX: usize = 1024;
 /// How long a worker that leaves waits for its acknowledgements.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after its timeout an ack waits for the task's failure, which names the cause.
+const RESULT_WAIT: Duration = Duration::from_millis(100);
 
 struct Ack {
     /// The keyspace in which the message was delivered.
@@ -48,9 +50,9 @@ impl AckQueue {
         if let Err(refused) = self.0.try_send(Ack { keyspace, delivery, sender }) {
             return send_one(stream, refused.into_inner().delivery).await;
         }
-        // The task's runtime may have stopped. A batch and its fallback take a timeout each.
+        // The task's runtime may have stopped.
         let deadline = stream.keyspace.deadline();
-        let limit = deadline.duration_since(Instant::now()).saturating_mul(2);
+        let limit = deadline.duration_since(Instant::now()).saturating_add(RESULT_WAIT);
         timeout(limit, result).await.ok().and_then(Result::ok).unwrap_or_else(|| {
             Err(Failure::new(
                 Code::DeadlineExceeded,
