@@ -49,6 +49,8 @@ def test_consumer_is_limited_paused_and_resumed(keys):
         assert worker.next(LONG).body == b"c"
     with pytest.raises(atoll.NotFound):
         jobs.pause("misspelled", 5)
+    with pytest.warns(RuntimeWarning, match="without rate"):
+        jobs.limit("mailer", in_progress=1, per=60)
 
 
 def test_schedule_shows_its_next_times(keys):

@@ -2,6 +2,7 @@
 
 import logging
 import traceback
+import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -112,6 +113,8 @@ class Stream:
         """
         if in_progress is None and rate is None:
             raise ValueError("give in_progress or rate; 0 removes a limit")
+        if rate is None and per != 1:
+            warnings.warn("per has no effect without rate", RuntimeWarning, stacklevel=2)
         await run(self._native.limit(consumer, in_progress, rate, per))
 
     async def set_schedule(
@@ -331,7 +334,7 @@ class Delivery:
     """
 
     def __init__(
-        self, message: Message, failures: int, native: _native.Delivery, job_id: str, worker: "Worker"
+        self, message: Message, failures: int, native: _native.Delivery, worker: "Worker", job_id: str = ""
     ) -> None:
         self._native = native
         # Collecting the worker would give the message to another one.
@@ -387,7 +390,7 @@ class Worker(Feed[Delivery]):
         if (item := await run(self._cursor.next(timeout))) is None:
             return None
         message, failures, native, job_id = item
-        delivery = Delivery(Message(*message), failures, native, job_id, self)
+        delivery = Delivery(Message(*message), failures, native, self, job_id)
         self._given.add(delivery)
         return delivery
 

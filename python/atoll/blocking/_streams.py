@@ -3,6 +3,7 @@
 
 import logging
 import traceback
+import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -113,6 +114,8 @@ class Stream:
         """
         if in_progress is None and rate is None:
             raise ValueError("give in_progress or rate; 0 removes a limit")
+        if rate is None and per != 1:
+            warnings.warn("per has no effect without rate", RuntimeWarning, stacklevel=2)
         run(self._native.limit(consumer, in_progress, rate, per))
 
     def set_schedule(
@@ -332,7 +335,7 @@ class Delivery:
     """
 
     def __init__(
-        self, message: Message, failures: int, native: _native.Delivery, job_id: str, worker: "Worker"
+        self, message: Message, failures: int, native: _native.Delivery, worker: "Worker", job_id: str = ""
     ) -> None:
         self._native = native
         # Collecting the worker would give the message to another one.
@@ -388,7 +391,7 @@ class Worker(Feed[Delivery]):
         if (item := run(self._cursor.next(timeout))) is None:
             return None
         message, failures, native, job_id = item
-        delivery = Delivery(Message(*message), failures, native, job_id, self)
+        delivery = Delivery(Message(*message), failures, native, self, job_id)
         self._given.add(delivery)
         return delivery
 

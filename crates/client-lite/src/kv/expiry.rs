@@ -69,7 +69,7 @@ impl Keyspace {
         expiry: Expiry,
         ttl: Duration,
     ) -> Result<PutResponse, Failure> {
-        let op = PutOp { lease: None, ..op };
+        let op = without_lease(op);
         match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
             // Also from a node that has not seen the upgrade yet.
             Err(failure)
@@ -82,4 +82,12 @@ impl Keyspace {
             result => result,
         }
     }
+}
+
+/// A key has an expiry time or a lease. Released programs may give both, so that is no error.
+pub(crate) fn without_lease(op: PutOp) -> PutOp {
+    if let Some(lease) = op.lease {
+        tracing::warn!(%lease, "a put with an expiry time does not use its lease");
+    }
+    PutOp { lease: None, ..op }
 }

@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use self::changes::span;
 use self::routing::ChosenPartitions;
 use self::terms::Terms;
+use crate::kv::expiry::without_lease;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
@@ -229,13 +230,13 @@ impl Txn {
     /// As [`Txn::put_with_ttl`], with the options of a put except `lease`.
     #[must_use]
     pub fn put_op_with_ttl(self, op: PutOp, ttl: Duration) -> Self {
-        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, Expiry::After(millis(ttl))))
+        self.push(Step::ExpiringPut(without_lease(op), Expiry::After(millis(ttl))))
     }
 
     /// As [`Txn::put_op_with_ttl`], for a key that expires at `time`.
     #[must_use]
     pub fn put_op_until(self, op: PutOp, time: SystemTime) -> Self {
-        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, expiry_at(time)))
+        self.push(Step::ExpiringPut(without_lease(op), expiry_at(time)))
     }
 
     /// Adds a delete.
