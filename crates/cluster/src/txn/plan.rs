@@ -87,7 +87,14 @@ impl Plan {
             is_one &= *first == shard.shard && !crosses;
             compares_across |= crosses && number < self.compares.len();
         }
-        let (_, key) = home.ok_or_else(nothing_to_do)?;
+        let (home, key) = home.ok_or_else(nothing_to_do)?;
+        // A stream remembers no tokens, so only the lock's shard can refuse a former holder.
+        if is_one && !self.guards.is_empty() && self.whole().has_stream_steps() {
+            for guard in &self.guards {
+                let shard = find(guard.keyspace, &guard.lock)?.shard;
+                is_one &= shard == home || shard == ShardId::SYSTEM;
+            }
+        }
         if is_one {
             return Ok(Division::One { key, op: self.whole() });
         }
