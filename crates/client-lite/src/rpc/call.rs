@@ -1,6 +1,7 @@
 //! The request loop: locates the shard, sends the request, and waits or refreshes the shard map
 //! as the [`Call`] decides.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use atoll_base::{
     Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
 use atoll_client_connection::ids::{CommandIdGuard, random};
-use atoll_client_connection::link::{Connector, RemoteLinks};
+use atoll_client_connection::link::{BoxFuture, Connector, RemoteLinks};
 use atoll_client_connection::node_connection::{CallSpec, WatchStream};
 use atoll_client_connection::options::Options;
 use atoll_cluster::call::{Call, Next, Retries};
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 pub(crate) use atoll_cluster::call::unexpected;
 
 use super::bulk::is_waiting_for_rate_quotas;
+use super::first_attempt::FirstAttempt;
 use super::key_order::KeyOrder;
 use super::keys::Keys;
 use super::map::{KeyspaceRef, Outcome, Route, ShardMap};
@@ -117,6 +119,7 @@ impl Inner {
     ) -> Result<(ShardId, ResponseBody), Failure> {
         let mut id_guard: Option<CommandIdGuard> = None;
         let mut user = None;
+        let mut first = FirstAttempt::none();
         // An earlier request with the same deadline may have waited for a quota.
         let is_bulk = is_waiting_for_rate_quotas();
         if is_bulk && deadline <= Instant::now() {
@@ -147,9 +150,16 @@ impl Inner {
             }
             let timeout = call.attempt_timeout(route.protocol);
             let until = timeout.map_or(deadline, |it| deadline.min(Instant::now() + it));
-            let (failure, place) = match ResponseBody::split_place(
-                self.attempt_as(user.clone(), &route, body, until).await,
-            ) {
+            let may_stay_open =
+                route.protocol == Protocol::Leaderless && until < deadline && call.is_read();
+            let result = if may_stay_open && !first.is_open() {
+                first
+                    .start(self.boxed_attempt(user.clone(), route.clone(), body, deadline), until)
+                    .await
+            } else {
+                first.or(pin!(self.attempt_as(user.clone(), &route, body, until))).await
+            };
+            let (failure, place) = match ResponseBody::split_place(result) {
                 (Err(failure), place) => (failure, place),
                 (Ok(response), _) => return Ok((route.shard, response)),
             };
@@ -248,6 +258,16 @@ impl Inner {
         deadline: Instant,
     ) -> impl Future<Output = Result<ResponseBody, Failure>> {
         self.attempt_as(self.caller(route), route, body, deadline)
+    }
+
+    fn boxed_attempt(
+        &self,
+        user: Option<Arc<str>>,
+        route: Route,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ResponseBody, Failure>> {
+        Box::pin(async move { self.attempt_as(user, &route, body, deadline).await })
     }
 
     async fn attempt_as(

@@ -6,6 +6,7 @@ pub(crate) mod bulk;
 pub(crate) mod call;
 pub(crate) mod catalog_watcher;
 pub(crate) mod conflicts;
+mod first_attempt;
 pub(crate) mod key_order;
 pub(crate) mod keys;
 pub(crate) mod leader_search;

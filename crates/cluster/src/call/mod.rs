@@ -210,6 +210,12 @@ impl Call {
         }
     }
 
+    /// Whether an attempt changes nothing, so that it may outlast the call.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        matches!(self.kind, Kind::Read)
+    }
+
     /// The name of the keyspace was resolved.
     ///
     /// # Errors
