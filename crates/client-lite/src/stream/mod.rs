@@ -11,6 +11,7 @@ mod jobs;
 mod membership;
 mod partition_reader;
 mod partitions;
+mod poller;
 mod position;
 mod progress;
 mod publisher;

@@ -11,7 +11,7 @@ use atoll_client_connection::ids::random;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::consumer::Received;
+use super::poller::Received;
 
 /// How long after the first delivery the partition with the first turn may take to respond. A
 /// partition without messages does not respond at all.
