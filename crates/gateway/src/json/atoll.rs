@@ -5,13 +5,13 @@
 //! `"succeeded": false` is there. An unknown field is refused, because a misspelled guard or
 //! comparison would otherwise be left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use atoll_base::{Code, Failure};
 use atoll_transport::status::{TICKET_METADATA, advice, failure_message, from_status, to_status};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::Bytes;
 use prost_reflect::{
     DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _, Value,
@@ -19,6 +19,7 @@ use prost_reflect::{
 use serde_json::{Map, Value as Json, json};
 use tonic::Status;
 
+use super::unique_fields::UniqueFields;
 use crate::etcd::methods::SCHEMA;
 
 pub(super) const PREFIX: &str = "/v1/";
@@ -26,6 +27,8 @@ pub(super) const PREFIX: &str = "/v1/";
 const SERVICES: [&str; 5] = ["Auth", "Coordination", "Kv", "Snapshots", "Streams"];
 /// Without HTTP/2's pings, a node can't tell that the worker of this method has frozen.
 const NEEDS_PINGS: &str = "/atoll.v1.Streams/Consume";
+/// From here on, parsing may round a number with a point or an exponent to another whole number.
+const EXACT_FLOAT_MAX: f64 = 1e15;
 /// Some editors and shells begin a file with this.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -86,7 +89,9 @@ pub(super) fn read(schema: MessageDescriptor, text: &[u8]) -> Result<DynamicMess
         return Ok(DynamicMessage::new(schema));
     }
     let json = match std::str::from_utf8(text) {
-        Ok(text) => serde_json::from_str(text).map_err(|error| error.to_string()),
+        Ok(text) => serde_json::from_str::<UniqueFields>(text)
+            .and_then(|_| serde_json::from_str(text))
+            .map_err(|error| error.to_string()),
         Err(error) => Err(format!("it must be uncompressed UTF-8, but has an {error}")),
     };
     let message = json.and_then(|json| read_message(schema, json, "request"));
@@ -101,6 +106,7 @@ fn read_message(
 ) -> Result<DynamicMessage, String> {
     let Json::Object(fields) = json else { return Err(format!("{place} must be an object")) };
     let mut message = DynamicMessage::new(schema.clone());
+    let mut given = BTreeSet::new();
     for (name, json) in fields.into_iter().filter(|(_, json)| !json.is_null()) {
         let field =
             schema.get_field_by_name(&name).or_else(|| schema.get_field_by_json_name(&name));
@@ -108,6 +114,10 @@ fn read_message(
             let known: Vec<_> = schema.fields().map(|it| it.name().to_owned()).collect();
             return Err(format!("{place} has no field {name:.100}; it has {}", known.join(", ")));
         };
+        // A field has two spellings, such as `ttl_ms` and `ttlMs`.
+        if !given.insert(field.number()) {
+            return Err(format!("{place} has the field {} twice", field.name()));
+        }
         let mut choices =
             field.containing_oneof().into_iter().flat_map(|it| Vec::from_iter(it.fields()));
         if let Some(other) = choices.find(|it| message.has_field(it)) {
@@ -142,19 +152,17 @@ fn read_field(field: &FieldDescriptor, json: Json, place: &str) -> Result<Value,
 }
 
 fn read_value(kind: Kind, json: Json, place: &str) -> Result<Value, String> {
-    let number = || json.as_u64().or_else(|| json.as_str()?.parse().ok());
-    let (value, expected) = match kind {
+    let number = || json.as_u64().or_else(|| read_whole(&json));
+    let (value, expected): (_, String) = match kind {
         Kind::Message(schema) => return read_message(schema, json, place).map(Value::Message),
-        Kind::Bytes => {
-            (read_bytes(json).map(Value::Bytes), r#"a string, or {"base64": "..."}"#.into())
-        }
+        Kind::Bytes => return read_bytes(json, place).map(Value::Bytes),
         Kind::String => (json.as_str().map(|it| Value::String(it.into())), "a string".into()),
         Kind::Bool => (json.as_bool().map(Value::Bool), "true or false".into()),
         Kind::Uint64 | Kind::Fixed64 => {
             (number().map(Value::U64), format!("a whole number from 0 to {}", u64::MAX))
         }
         Kind::Int64 => {
-            let value = json.as_i64().or_else(|| json.as_str()?.parse().ok()).map(Value::I64);
+            let value = json.as_i64().or_else(|| read_whole(&json)).map(Value::I64);
             (value, format!("a whole number from {} to {}", i64::MIN, i64::MAX))
         }
         Kind::Uint32 | Kind::Fixed32 => {
@@ -173,14 +181,35 @@ fn read_value(kind: Kind, json: Json, place: &str) -> Result<Value, String> {
     value.ok_or_else(|| format!("{place} must be {expected}"))
 }
 
-fn read_bytes(json: Json) -> Option<Bytes> {
-    match json {
-        Json::String(text) => Some(text.into()),
-        Json::Object(fields) if fields.len() == 1 => {
-            STANDARD.decode(fields.get("base64")?.as_str()?).ok().map(Bytes::from)
-        }
-        _ => None,
+/// Reads a whole number that is in a string, or has a point or an exponent.
+fn read_whole<T: std::str::FromStr>(json: &Json) -> Option<T> {
+    if let Some(Ok(number)) = json.as_str().map(str::parse::<T>) {
+        return Some(number);
     }
+    let float = json.as_f64().or_else(|| json.as_str()?.parse().ok())?;
+    // A whole float is printed without a point.
+    (float.abs() < EXACT_FLOAT_MAX).then(|| float.to_string())?.parse().ok()
+}
+
+/// Base64 may have either alphabet, line breaks, and no padding.
+fn read_bytes(json: Json, place: &str) -> Result<Bytes, String> {
+    if let Json::String(text) = json {
+        return Ok(text.into());
+    }
+    let fields = json.as_object().filter(|fields| fields.len() == 1);
+    let Some(text) = fields.and_then(|fields| fields.get("base64")?.as_str()) else {
+        return Err(format!(r#"{place} must be a string, or {{"base64": "..."}}"#));
+    };
+    let standard = |byte: u8| match byte {
+        b'\r' | b'\n' => None,
+        b'-' => Some(b'+'),
+        b'_' => Some(b'/'),
+        other => Some(other),
+    };
+    let unpadded = text.trim_end_matches(['=', '\r', '\n']);
+    let digits: Vec<u8> = unpadded.bytes().filter_map(standard).collect();
+    let decoded = STANDARD_NO_PAD.decode(digits);
+    decoded.map(Bytes::from).map_err(|error| format!("{place} has invalid base64: {error}"))
 }
 
 /// Writes a response, as one line. `capacity` is an estimate of its length.
@@ -263,8 +292,6 @@ pub(super) fn error(status: &Status) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use atoll_wire::v1 as pb;
 
     use super::*;
@@ -293,6 +320,18 @@ mod tests {
     }
 
     #[test]
+    fn numbers_and_base64_have_the_forms_of_protobuf() {
+        for (number, base64) in
+            [("1800000.0", "-_8"), ("1.8e6", "-_8="), (r#""18e5""#, r"+/\n8=\n")]
+        {
+            let fields = format!(r#""number": {number}, "key": {{"base64": "{base64}"}}"#);
+            let txn = read_txn(&format!(r#"{{"compare": [{{{fields}}}]}}"#)).unwrap();
+            assert_eq!(txn.compare[0].number, 1_800_000);
+            assert_eq!(&txn.compare[0].key[..], b"\xfb\xff");
+        }
+    }
+
+    #[test]
     fn mistake_is_refused_with_its_place() {
         for (text, expected) in [
             (r#"{"gaurds": []}"#, "request has no field gaurds; it has keyspace, compare"),
@@ -304,7 +343,11 @@ mod tests {
             (r#"{"then": [{"put": {}, "delete": {}}]}"#, "request.then[0] has both"),
             (r#"{"compare": [{"number": 1.5}]}"#, "number must be a whole number"),
             (r#"{"compare": [{"target": 9}]}"#, "target must be one of VERSION"),
-            (r#"{"compare": [{"key": {"base64": "?"}}]}"#, "key must be a string, or"),
+            (r#"{"compare": [{"key": {"base64": "?"}}]}"#, "key has invalid base64"),
+            (r#"{"compare": [{"number": 9007199254740993.0}]}"#, "number must be a whole number"),
+            (r#"{"guards": [{}], "gu\u0061rds": null}"#, "field guards is given twice"),
+            (r#"{"then": [{"put": {}, "put": {}}]}"#, "field put is given twice"),
+            (r#"{"then": [{"put": {"ttl_ms": 1, "ttlMs": 0}}]}"#, "has the field ttl_ms twice"),
             (
                 r#"{"then": [{"delete": {"start": "", "end": {"prefix": true}}}]}"#,
                 "request.then[0].delete deletes by an empty prefix",

@@ -9,6 +9,8 @@ mod dialect;
 mod etcd;
 mod http_status;
 mod requests;
+mod shared_body;
+mod unique_fields;
 
 use std::sync::{Arc, OnceLock};
 
@@ -26,6 +28,7 @@ use tonic::{Code, Status};
 pub(crate) use self::dialect::Dialect;
 use self::http_status::http_status;
 use self::requests::Requests;
+use self::shared_body::SharedBody;
 use crate::access::Remote;
 use crate::budgeted_body::CallerBudget;
 use crate::deadline::GRPC_TIMEOUT;
@@ -65,6 +68,24 @@ pub(crate) fn refuse_other_content<B>(request: &Request<B>) -> Option<Response<O
 pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     dialect: Dialect,
     request: Request<Body>,
+    remote: &Remote,
+    bytes_max: impl FnOnce(&str) -> usize,
+    call: impl FnOnce(Request<Body>) -> (F, ResponseCounter),
+) -> Response<OutgoingBody> {
+    let request = request.map(SharedBody::new);
+    let body = request.body().clone();
+    let may_be_endless = !request.headers().contains_key(CONTENT_LENGTH)
+        && method_of(request.uri().path()).is_some_and(|(_, it)| it.is_client_streaming());
+    let response = respond(dialect, request, remote, bytes_max, call).await;
+    if !response.status().is_success() && !may_be_endless {
+        body.discard_rest().await;
+    }
+    response
+}
+
+async fn respond<F: Future<Output = Response<OutgoingBody>>>(
+    dialect: Dialect,
+    request: Request<SharedBody>,
     remote: &Remote,
     bytes_max: impl FnOnce(&str) -> usize,
     call: impl FnOnce(Request<Body>) -> (F, ResponseCounter),
@@ -193,7 +214,11 @@ impl Responses {
                 Err(status) => Some((this.dialect.stream_error(&status), None)),
             }
         });
-        json_response(StatusCode::OK, body_of(stream::iter([first]).chain(rest).map(Ok)))
+        let body = body_of(stream::iter([first]).chain(rest).map(Ok));
+        let mut response = json_response(StatusCode::OK, body);
+        // Without this, nginx holds the lines back until its buffer is full.
+        response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+        response
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {

@@ -1,8 +1,6 @@
 //! Reads the JSON messages of a request body when the gRPC call asks for them, which is after the
 //! caller was identified.
 
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
@@ -11,19 +9,17 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_LENGTH;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{TryStreamExt as _, try_unfold};
-use hyper::body::Body as _;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::dialect::Dialect;
+use super::shared_body::SharedBody;
 use crate::budgeted_body::CallerBudget;
 use crate::frames::body_of;
 
 /// The length of an escape such as `\u0000`.
 const ESCAPE_BYTES: usize = 6;
-/// The largest request that is read to its end although it is refused.
-const DISCARDED_BYTES_MAX: usize = 128 << 20;
 
 /// The JSON body of one call.
 pub(super) struct Requests {
@@ -35,7 +31,7 @@ pub(super) struct Requests {
     announced_bytes: usize,
     bytes_max: usize,
     budget: CallerBudget,
-    body: Body,
+    body: SharedBody,
     has_ended: bool,
     read: BytesMut,
     /// The only message of a unary call was returned.
@@ -46,7 +42,7 @@ impl Requests {
     pub(super) fn new(
         (dialect, method): (Dialect, &MethodDescriptor),
         headers: &HeaderMap,
-        body: Body,
+        body: SharedBody,
         budget: CallerBudget,
         bytes_max: usize,
     ) -> Self {
@@ -100,8 +96,6 @@ impl Requests {
             let bytes = end.unwrap_or(self.read.len().max(self.announced_bytes));
             if self.counted_bytes(bytes, &mut escapes) > self.bytes_max {
                 let text = format!("JSON request refused: it has over {} bytes", self.bytes_max);
-                drop(reservation);
-                self.discard_rest().await;
                 return Err(self.dialect.too_large(text));
             }
             // Bytes beyond the limit are reserved only when they have arrived.
@@ -124,17 +118,6 @@ impl Requests {
         }
     }
 
-    /// Many clients read a response only after they have sent their whole request. If the
-    /// connection were closed before that, they would report a broken pipe instead of the refusal.
-    async fn discard_rest(&mut self) {
-        while (1..=DISCARDED_BYTES_MAX).contains(&self.announced_bytes) && !self.has_ended {
-            self.read = BytesMut::new();
-            if self.read_chunk().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// The least that a message of `bytes` counts against the limit. An escaped control character
     /// counts as one byte, so that a value of zeros can be put back as it was returned.
     fn counted_bytes(&self, bytes: usize, escapes: &mut Escapes) -> usize {
@@ -148,9 +131,9 @@ impl Requests {
     }
 
     async fn read_chunk(&mut self) -> Result<(), Status> {
-        let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()?;
-        self.has_ended = frame.is_none() || self.body.is_end_stream();
-        self.read.extend_from_slice(&frame.and_then(|it| it.into_data().ok()).unwrap_or_default());
+        let chunk = self.body.chunk().await?;
+        self.has_ended = self.body.has_ended();
+        self.read.extend_from_slice(&chunk);
         Ok(())
     }
 }
