@@ -3,10 +3,11 @@
 use std::time::UNIX_EPOCH;
 
 use atoll_api::refusal::keyspace_over_quota;
-use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
+use atoll_api::{CommandId, Op, Refused, Reply, StreamStep, TxnOp};
 use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_client::{Keyspace, OnceResponse, TxnResponse};
 use atoll_client_connection::ids::random;
+use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of};
 use atoll_cluster::reservation::{Seniority, Tries};
 use atoll_cluster::txn::Plan;
 use atoll_gateway::access::Login;
@@ -69,7 +70,27 @@ pub(super) async fn run(
         }
         None => refused_txn(refused, &parts),
     });
-    encode(done?, tries)
+    let mut response = encode(done?, tries)?;
+    if let Some(txn) = &mut response.txn {
+        name_partitions(txn, &plan, client.catalog().partitioned());
+    }
+    Ok(response)
+}
+
+/// Adds the partition to the result of each publish whose key, subject or id has selected it.
+fn name_partitions(txn: &mut pb::TxnResponse, plan: &Plan, streams: &PartitionedStreams) {
+    let steps = if txn.succeeded { &plan.then } else { &plan.otherwise };
+    for ((keyspace, step), result) in steps.iter().zip(&mut txn.results) {
+        if let Some(StreamStep::Publish { stream, message }) = step.on_stream()
+            && let Some(pb::txn_step_result::Result::Publish(published)) = &mut result.result
+            && let Some(appended) = published.messages.first_mut()
+            && let Some(partitions) = streams.visible(*keyspace, stream)
+        {
+            let mut names = [&message.key, &message.subject].into_iter().chain(&message.id);
+            let is_selected = names.any(|name| !name.is_empty());
+            appended.partition = is_selected.then(|| partition_of(message, partitions.count, 0));
+        }
+    }
 }
 
 fn checked_id(id: Option<CommandId>) -> Result<CommandId, Status> {

@@ -112,6 +112,10 @@ async fn permissions_and_quotas_apply() {
     done(&cluster, &["stream", "create", "app/jobs"]).await;
     let root = enable(&cluster).await;
     assert_eq!(post(&cluster, 1, "kv/get", &json!({ "key": "app/k" })).0, 401);
+    // This client sends its whole request before it reads.
+    let large = " ".repeat(16 << 20);
+    let stale = "authorization: Bearer old\r\n";
+    assert_eq!(post_json(&cluster.client_address(1), "/v1/kv/put", stale, &large).0, 401);
     let wrong = refusal(&cluster, "auth/login", &json!({ "user": "app", "password": "x" }));
     assert_eq!(wrong["cause"], "login_failed");
     let login = call(&cluster, "auth/login", &json!({ "user": "app", "password": PASSWORD }));
@@ -173,4 +177,16 @@ async fn errors_that_a_library_acts_on_have_a_cause() {
     .await;
     call(&cluster, "coordination/revoke_lease", &json!({ "lease": 2 }));
     assert_eq!(waiter.await.unwrap()["error"]["cause"], "lease_not_found");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publish_in_a_transaction_names_its_partition() {
+    let cluster = Cluster::start(1, &[]).await;
+    call(&cluster, "streams/create", &json!({ "stream": "s", "partitions": 2 }));
+    let publish = json!({ "stream": "s", "messages": [{ "key": "k" }] });
+    let alone = call(&cluster, "streams/publish", &publish);
+    let parts = json!([{ "then": [{ "publish": publish }] }]);
+    let request = json!({ "id": { "client": 1, "sequence": 1 }, "parts": parts });
+    let step = call(&cluster, "kv/transact", &request)["txn"]["results"][0]["publish"].take();
+    assert_eq!(step["messages"][0]["partition"], alone["messages"][0]["partition"]);
 }
