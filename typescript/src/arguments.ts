@@ -3,6 +3,7 @@
 import { invalid } from "./errors.js";
 import type { RangeEnd } from "./generated/atoll/v1/atoll.js";
 import type { Lease } from "./lease.js";
+import { CALL, checkStrictly, isPlain, numberOf } from "./options.js";
 
 /** A key, value, name or body. A string is stored as UTF-8. */
 export type Data = string | Uint8Array;
@@ -45,18 +46,18 @@ export function bytes(data: Data): Buffer {
 }
 
 /** Converts a count or a time. A fraction is rounded up. */
-export function integer(name: string, value: number | undefined, min = 0): bigint | undefined {
-  if (value === undefined) return undefined;
+export function integer(name: string, given: number | undefined, min = 0): bigint | undefined {
+  if (given === undefined) return undefined;
+  const value = numberOf(name, given);
   if (!(value >= 0 && Math.ceil(value) >= min && value <= Number.MAX_SAFE_INTEGER)) {
-    throw invalid(`${name} is ${value}, but must be a finite number from ${min} on`);
+    throw invalid(`${name} is ${given}, but must be a finite number from ${min} on`);
   }
   return BigInt(Math.ceil(value));
 }
 
 export function spanOf(range: KeyRange): Span {
   // A string or a misspelled field would otherwise select all keys.
-  const isPlain = Object.prototype.toString.call(range) === "[object Object]";
-  const fields = isPlain ? Object.keys(range).sort().join() : "another type";
+  const fields = isPlain(range) ? Object.keys(range).sort().join() : "another type";
   if (!["", "prefix", "start", "end", "end,start"].includes(fields)) {
     throw invalid(`a range has either a prefix, or a start and an end, but this one has ${fields}`);
   }
@@ -80,24 +81,18 @@ export function spanToDelete(range: KeyRange): Span {
   throw invalid('the range to delete has an empty prefix or an undefined bound; { start: "" } is all keys');
 }
 
-/** Without type checks, a misspelled option would have no effect. */
-export function checkNames(options: object, known: string[]): void {
-  const unknown = Object.keys(options).find((name) => !known.includes(name));
-  if (unknown) throw invalid(`there is no option ${unknown}, only ${known.join(", ")}`);
-}
-
 export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } {
   return { start, end: end ? { until: end } : { unbounded: true } };
 }
 
 export function putOf(key: Data, value: Data, options: PutOptions) {
-  checkNames(options, ["ttlMs", "lease", "signal", "timeoutMs"]);
+  checkStrictly(options, ["ttlMs", "lease", ...CALL]);
   const { ttlMs, lease } = options;
   return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 
 export function incrementOf(key: Data, amount: number | bigint, options: IncrementOptions) {
-  checkNames(options, ["min", "max", "ttlMs", "signal", "timeoutMs"]);
+  checkStrictly(options, ["min", "max", "ttlMs", ...CALL]);
   const min = options.min === undefined ? undefined : signed("min", options.min);
   const max = options.max === undefined ? undefined : signed("max", options.max);
   return { key: bytes(key), amount: signed("amount", amount), min, max, ttlMs: integer("ttlMs", options.ttlMs, 1) };

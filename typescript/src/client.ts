@@ -3,6 +3,7 @@ import { type CallOptions, Connection } from "./connection.js";
 import { AtollError, hasCode } from "./errors.js";
 import { Keyspace } from "./keyspace.js";
 import { Admin } from "./methods.js";
+import { CALL, checkOptions } from "./options.js";
 import { type ConnectOptions, settingsOf } from "./settings.js";
 import { SubjectSession } from "./subject-session.js";
 import { type SendOptions, SubjectMessage, type SubscribeOptions, Subscription } from "./subjects.js";
@@ -53,6 +54,7 @@ export class Client implements AsyncDisposable {
 
   /** Fails with `AlreadyExistsError` if the name is in use. */
   async createKeyspace(name: string, options: KeyspaceOptions = {}): Promise<Keyspace> {
+    checkOptions(options, ["protocol", "replicas", "shards", "splitKeys", ...CALL]);
     const splitKeys = options.splitKeys?.map(bytes);
     const replicas = Number(integer("replicas", options.replicas, 1) ?? 0);
     const shards = Number(integer("shards", options.shards, 1) ?? (splitKeys ? splitKeys.length + 1 : 0));
@@ -78,6 +80,7 @@ export class Client implements AsyncDisposable {
    * `ConflictError`. If `body` throws, nothing is written.
    */
   async transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions = {}): Promise<T> {
+    checkOptions(options);
     options.signal?.throwIfAborted();
     return runTransaction(this.#connection, body, options);
   }
@@ -95,12 +98,14 @@ export class Client implements AsyncDisposable {
 
   /** Returns when all reachable nodes know the subscription. */
   async subscribe(pattern: string, options: SubscribeOptions = {}): Promise<Subscription> {
+    checkOptions(options, ["queue", "onLost", ...CALL]);
     const subscription = new Subscription(this.#subjects(), pattern, options);
     return subscription.after(subscription.start(options));
   }
 
-  /** Waits until the node has handled the messages of `publish`, and reports if it denied one. */
+  /** Waits until the node has handled the messages of `publish`, and fails if one was denied or may be lost. */
   async flush(options: CallOptions = {}): Promise<void> {
+    checkOptions(options);
     await this.#session?.flush(options);
   }
 
@@ -114,7 +119,9 @@ export class Client implements AsyncDisposable {
   }
 
   #subjects(): SubjectSession {
-    if (this.#session?.stopped.aborted) this.#session = undefined;
-    return (this.#session ??= new SubjectSession(this.#connection));
+    if (!this.#session || this.#session.stopped.aborted) {
+      this.#session = new SubjectSession(this.#connection, this.#session);
+    }
+    return this.#session;
   }
 }

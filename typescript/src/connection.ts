@@ -1,22 +1,25 @@
 // Repeats calls until they succeed or time out.
 //
-// All calls go to one node, until a call fails there. Each attempt has a short deadline of its own,
-// because a frozen node gives no answer. A repeat sends the same bytes, so the shard recognizes the
-// command id of a write and returns its first reply.
+// All calls go to one node, until a call fails or is slow there. A slow attempt runs on, since it may
+// still succeed in time. Its node may also be frozen, so attempts with short deadlines begin beside it.
+// A repeat sends the same bytes, so the shard recognizes the command id of a write and returns its
+// first reply.
 
 import { Metadata } from "@grpc/grpc-js";
 
 import { CommandIds } from "./command-ids.js";
-import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
+import { type Attempt, Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import type { CommandId, TxnRequest } from "./generated/atoll/v1/atoll.js";
+import { type BatchTurn, KeyOrder, type Turn } from "./key-order.js";
 import { Auth, type Fields, Kv, type Method } from "./methods.js";
+import { numberOf } from "./options.js";
 import type { Settings } from "./settings.js";
-import { Semaphore, sleep, within } from "./waiting.js";
+import { onAbort, Semaphore, sleep, within } from "./waiting.js";
 
 /** For each {@link queueOf}. Further calls wait in the client, where their attempts can't time out. */
 const CALLS_MAX = 256;
-/** The deadline of a first attempt. It doubles after each attempt that was slow to fail. */
+/** An attempt is slow after this time. It doubles after each attempt that was slow to fail. */
 const ATTEMPT_MS = 2000;
 const ATTEMPT_MS_MAX = 60_000;
 /** An attempt with less time left would only replace the last error with a timeout. */
@@ -42,6 +45,10 @@ export interface RepeatOptions extends CallOptions {
   attemptMs?: number;
   /** The node waits until the attempt's deadline, so a timeout is no reason to leave it. */
   waits?: boolean;
+  /** An earlier attempt of the call is still running. */
+  isBeside?: boolean;
+  /** Selects temporary errors after which the call is not repeated. */
+  endsAt?: (error: AtollError) => boolean;
 }
 
 /** The request of a write that has a command id. */
@@ -68,6 +75,7 @@ export class Connection {
   readonly #settings: Settings;
   readonly #endpoints: Endpoint[];
   readonly #ids = new CommandIds();
+  readonly #order = new KeyOrder();
   readonly #calls = new Map<string, Semaphore>();
   #current: Endpoint;
   #metadata = metadataOf(undefined);
@@ -81,8 +89,27 @@ export class Connection {
   }
 
   timeoutOf({ timeoutMs = this.#settings.timeoutMs }: CallOptions = {}): number {
-    if (!(timeoutMs > 0)) throw invalid(`timeoutMs is ${timeoutMs}, but must be above 0`);
-    return timeoutMs;
+    const limitMs = numberOf("timeoutMs", timeoutMs);
+    if (!(limitMs > 0)) throw invalid(`timeoutMs is ${timeoutMs}, but must be above 0`);
+    return limitMs;
+  }
+
+  /** Calls `send` after the earlier calls on the same key have ended. */
+  inOrder<R>(turn: Turn, options: CallOptions | undefined, send: (limits: CallOptions) => Promise<R>): Promise<R> {
+    const signal = options?.signal;
+    const limits = { signal, timeoutMs: this.timeoutOf(options), restarts: options?.timeoutMs === undefined };
+    return this.#order.run(turn, limits, (timeoutMs) => send({ signal, timeoutMs }));
+  }
+
+  /** As `inOrder`, for calls that can be sent together. */
+  inBatch<Item, R>(
+    turn: BatchTurn<Item>,
+    options: CallOptions,
+    send: (items: Item[], limits: CallOptions) => Promise<R>[],
+  ): Promise<R> {
+    const { signal } = options;
+    const limits = { signal, timeoutMs: this.timeoutOf(options), restarts: options.timeoutMs === undefined };
+    return this.#order.runBatched(turn, limits, (items, timeoutMs) => send(items, { signal, timeoutMs }));
   }
 
   /** Makes a call that has no effect. */
@@ -95,7 +122,7 @@ export class Connection {
   }
 
   /** Makes a call that is safe to repeat as it is. */
-  write<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: CallOptions = {}): Promise<R> {
+  write<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: RepeatOptions = {}): Promise<R> {
     return this.#admit(request, options, (deadline) => this.#repeat(method, request, deadline, options));
   }
 
@@ -203,16 +230,21 @@ export class Connection {
     const encoded = method.encode(request);
     const firstMs = Math.min(ATTEMPT_MS, this.timeoutOf(options) / 3);
     let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
+    const mayRunOn = !options.attemptMs && !options.isBeside;
     let happened: "no" | "maybe" = "no";
     for (let failures = 0; ; failures++) {
       const route = this.#route(signal, happened);
       // A node would refuse a login that carries the old token.
       const metadata = method.path === Auth.login.path ? metadataOf(undefined) : route.metadata;
       const sentAt = performance.now();
-      const timeoutMs = Math.ceil(Math.min(attemptMs, deadline - sentAt));
-      const attempt = { path: method.path, metadata, timeoutMs, signal };
+      const timeoutMs = Math.ceil(
+        Math.min(mayRunOn ? Math.max(attemptMs, ATTEMPT_MS_MAX) : attemptMs, deadline - sentAt),
+      );
+      const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal };
+      const answer = route.endpoint.call(attempt, encoded).then(method.decode);
       try {
-        return method.decode(await route.endpoint.call(attempt, encoded));
+        const response = await (mayRunOn && attemptMs < timeoutMs ? within(answer, attemptMs) : answer);
+        if (response !== undefined) return response;
       } catch (error) {
         signal?.throwIfAborted();
         if (!(error instanceof AtollError)) throw error;
@@ -223,9 +255,13 @@ export class Connection {
         }
         const last = await this.#recover(error, route, failures, { ...options, deadline });
         if (!last) continue;
-        const isFinal = last.happened === "yes" || (method.path === Kv.transact.path && isVerdict(last));
-        throw isFinal ? last : withOutcome(last, happened);
+        throw isFinal(last, method.path) ? last : withOutcome(last, happened);
       }
+      route.endpoint.silentAt = performance.now();
+      this.#leave(route.endpoint);
+      const repeat = (signal: AbortSignal) =>
+        this.#repeat(method, request, deadline, { ...options, signal, isBeside: true });
+      return race({ attempt, answer, happened }, repeat);
     }
   }
 
@@ -253,6 +289,7 @@ export class Connection {
     const isSilent = performance.now() - route.endpoint.silentAt < ATTEMPT_MS_MIN;
     const isNodeAtFault = isSilent || !(hasWaited || error.cause || error.code === "conflict");
     if (isNodeAtFault) this.#leave(route.endpoint);
+    if (options.endsAt?.(error)) return error;
     const backoffMs = Math.min(2 ** failures, BACKOFF_MS_MAX) * (0.5 + Math.random() / 2);
     const pauseMs = hasWaited ? 0 : Math.max(backoffMs, error.retryAfterMs ?? 0);
     if (performance.now() + pauseMs + ATTEMPT_MS_MIN > deadline) return error;
@@ -268,6 +305,46 @@ export class Connection {
     const answering = others.find((it) => performance.now() - it.silentAt > AVOID_MS);
     this.#current = answering ?? others[0] ?? endpoint;
   }
+}
+
+/** An attempt that runs on. `happened` is the outcome of the attempts before it. */
+type Slow<R> = { attempt: Attempt; answer: Promise<R>; happened: "no" | "maybe" };
+
+/** Returns the first success or lasting refusal of a slow attempt and its repeats, and ends the other. */
+async function race<R>(slow: Slow<R>, repeat: (signal: AbortSignal) => Promise<R>): Promise<R> {
+  const { signal, path, cancel } = slow.attempt;
+  const ender = new AbortController();
+  const stopListening = onAbort(signal, () => ender.abort(signal?.reason));
+  const errors: AtollError[] = [];
+  try {
+    signal?.throwIfAborted();
+    return await new Promise<R>((resolve, reject) => {
+      const fail = (error: Error) => {
+        if (error instanceof AtollError) {
+          errors.push(error);
+          // The repeats log in again.
+          const isLasting = error.retry === "never" && error.code !== "unauthenticated";
+          if (!isLasting && errors.length < 2) return;
+        }
+        reject(error);
+      };
+      for (const answer of [slow.answer, repeat(ender.signal)]) answer.then(resolve, fail);
+    });
+  } catch (error) {
+    if (!(error instanceof AtollError)) throw error;
+    const isRefused = errors.length === 2 && errors.every((it) => it.happened === "no");
+    const clearest = errors.findLast((it) => it.code !== "deadline_exceeded") ?? error;
+    throw errors.find((it) => isFinal(it, path)) ?? withOutcome(clearest, isRefused ? slow.happened : "maybe");
+  } finally {
+    stopListening();
+    ender.abort();
+    cancel?.();
+  }
+}
+
+/** Whether the error has the outcome of all attempts. */
+function isFinal(error: AtollError, path: string): boolean {
+  return error.happened === "yes" || (path === Kv.transact.path && isVerdict(error));
 }
 
 /** A keyspace that is over its quota delays neither other keyspaces nor its own acknowledgements. */

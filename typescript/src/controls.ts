@@ -1,11 +1,12 @@
 // The pauses and limits of consumers, and schedules, with their form in the schema.
 
-import { checkNames, type Data, integer } from "./arguments.js";
+import { type Data, integer } from "./arguments.js";
 import type { CallOptions } from "./connection.js";
 import { invalid } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/streams.js";
 import { newMessage, type PublishOptions } from "./message.js";
 import type { Fields } from "./methods.js";
+import { CALL, checkStrictly, warn } from "./options.js";
 
 /** At most one of these. Without any, the pause lasts until `resume`. */
 export interface PauseOptions extends CallOptions {
@@ -58,20 +59,19 @@ export interface ScheduleInfo {
   problem: string | undefined;
 }
 
-const CALL = ["signal", "timeoutMs"];
-
 /** @internal */
 export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> {
-  checkNames(options, ["forMs", "until", ...CALL]);
+  checkStrictly(options, ["forMs", "until", ...CALL]);
   if (options.until && options.forMs !== undefined) throw invalid("a pause has forMs or until, not both");
   return { forMs: integer("forMs", options.forMs, 1), untilMs: integer("until", options.until?.getTime()) };
 }
 
 /** @internal */
 export function limitsOf(options: LimitOptions): Fields<wire.StreamLimitRequest> {
-  checkNames(options, ["inProgress", "rate", "perMs", ...CALL]);
+  checkStrictly(options, ["inProgress", "rate", "perMs", ...CALL]);
   // Rounding up would exceed the limit.
   if (!Number.isInteger(options.rate ?? 0)) throw invalid(`rate is ${options.rate}, but must be whole: change perMs`);
+  if (options.perMs !== undefined && options.rate === undefined) warn("perMs has no effect without rate");
   const deliveries = integer("rate", options.rate);
   const rate = deliveries === undefined ? undefined : { deliveries, periodMs: integer("perMs", options.perMs ?? 1000) };
   return { inProgress: integer("inProgress", options.inProgress), rate };
@@ -80,7 +80,7 @@ export function limitsOf(options: LimitOptions): Fields<wire.StreamLimitRequest>
 /** @internal */
 export function scheduleOf(body: Data, options: ScheduleOptions): Fields<wire.Schedule> {
   const own = ["everyMs", "cron", "timeZone", "missed", "overlap", "graceMs"];
-  checkNames(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
+  checkStrictly(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
   const { cron, timeZone, missed, overlap } = options;
   const times = { everyMs: integer("everyMs", options.everyMs, 1), graceMs: integer("graceMs", options.graceMs, 1) };
   return { ...times, cron, timeZone, missed, overlap, message: newMessage(body, options) };

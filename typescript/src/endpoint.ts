@@ -35,6 +35,8 @@ export interface Attempt {
   /** For a streaming call: how long it may wait for a response. It may change during the call. */
   timeoutMs: number;
   signal: AbortSignal | undefined;
+  /** Ends a unary call. It is set when the call begins. */
+  cancel?: () => void;
 }
 
 /** The channel to one node. It makes single attempts, with encoded messages. */
@@ -57,10 +59,16 @@ export class Endpoint {
   }
 
   /** Uses the channel directly, because `makeUnaryRequest` captures a stack trace for each call. */
-  call({ path, metadata, timeoutMs, signal }: Attempt, request: Buffer): Promise<Buffer> {
+  call(attempt: Attempt, request: Buffer): Promise<Buffer> {
+    const { path, metadata, timeoutMs, signal } = attempt;
     return new Promise((resolve, reject) => {
       const call = this.#client.getChannel().createCall(path, Date.now() + timeoutMs, null, null, null);
-      const stopListening = onAbort(signal, () => call.cancelWithStatus(grpc.status.CANCELLED, "aborted"));
+      let isCancelled = false;
+      attempt.cancel = () => {
+        isCancelled = true;
+        call.cancelWithStatus(grpc.status.CANCELLED, "aborted");
+      };
+      const stopListening = onAbort(signal, attempt.cancel);
       let response: Buffer | undefined;
       call.start(metadata, {
         onReceiveMetadata: ignore,
@@ -71,7 +79,7 @@ export class Endpoint {
         onReceiveStatus: (status) => {
           stopListening();
           if (response && status.code === grpc.status.OK) resolve(response);
-          else reject(signal?.aborted ? (signal.reason as Error) : this.#errorOf(status));
+          else reject(isCancelled ? (signal?.reason as Error) : this.#errorOf(status));
         },
       });
       call.startRead();
@@ -88,13 +96,17 @@ export class Endpoint {
     call.on("error", ignore);
     // Only the time in which the caller waits is counted. A blocked event loop counts as one tick.
     let silentMs: number | undefined = 0;
-    const ticks = setInterval(() => {
-      if (silentMs === undefined) return;
-      silentMs += HEARTBEAT_MS / 2;
-      if (silentMs > attempt.timeoutMs) call.cancel();
-    }, HEARTBEAT_MS / 2).unref();
+    let timer: NodeJS.Timeout | undefined;
+    const tick = (passedMs: number) => {
+      if (silentMs !== undefined) silentMs += passedMs;
+      const leftMs = attempt.timeoutMs - (silentMs ?? 0);
+      const nextMs = Math.min(HEARTBEAT_MS / 2, leftMs + 1);
+      if (leftMs < 0) call.cancel();
+      else timer = setTimeout(tick, nextMs, nextMs).unref();
+    };
+    tick(0);
     const end = () => {
-      clearInterval(ticks);
+      clearTimeout(timer);
       call.cancel();
     };
     const stopListening = onAbort(signal, end);

@@ -17,7 +17,9 @@ export class AtollError extends Error {
 
   constructor(failure: Failure) {
     super(failure.message);
-    Object.assign(this, failure, { name: new.target.name });
+    Object.assign(this, failure, {
+      name: Object.entries(CLASSES).find(([, it]) => it === new.target)?.[0] ?? new.target.name,
+    });
   }
 
   /** Returns an error of the subclass that belongs to the failure's code. */
@@ -46,6 +48,20 @@ export class UnavailableError extends AtollError {}
 /** A call, or the wait for a lock, has taken too long. */
 export class TimeoutError extends AtollError {}
 
+/** A minifier renames classes, but not these properties. */
+const CLASSES = {
+  AtollError,
+  InvalidArgumentError,
+  NotFoundError,
+  AlreadyExistsError,
+  PreconditionFailedError,
+  CompactedError,
+  ConflictError,
+  PermissionDeniedError,
+  UnavailableError,
+  TimeoutError,
+};
+
 const SUBCLASSES: [typeof AtollError, string[]][] = [
   [InvalidArgumentError, ["invalid_argument", "too_large", "unsupported", "future_revision"]],
   [NotFoundError, ["not_found"]],
@@ -65,7 +81,7 @@ export function hasCode(error: unknown, code: string): error is AtollError {
 }
 
 /** @internal Returns a copy of an `AtollError` with another outcome, and any other error as it is. */
-export function withOutcome<E>(error: E, happened: "no" | "maybe"): E | AtollError {
+export function withOutcome<E>(error: E, happened: AtollError["happened"]): E | AtollError {
   if (!(error instanceof AtollError)) return error;
   const { message, code, retry, retryAfterMs, cause, step } = error;
   return AtollError.from({ message, code, happened, retry, retryAfterMs, cause, step });

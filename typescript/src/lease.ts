@@ -20,6 +20,8 @@ type Place = { keyspace: string; key?: Buffer };
 
 /** A lease that is renewed in the background. Closing it deletes its keys. */
 export class Lease extends Resource {
+  /** @internal */
+  protected override readonly kind: string = "lease";
   /** The id that the command line shows. */
   id = 0n;
   /** @internal The time between renewals. */
@@ -39,13 +41,14 @@ export class Lease extends Resource {
 
   /** The milliseconds for which the lease is certain to last. Once it is 0, it stays 0. */
   get validFor(): number {
-    const left = this.#validUntil - performance.now();
-    if (left <= 0 && this.#isConfirmed) this.#lose("was not renewed in time");
-    return this.stopped.aborted ? 0 : Math.max(0, left);
+    const left = Math.max(0, this.#validUntil - performance.now());
+    return this.signal.aborted ? 0 : left;
   }
 
   /** Aborts when the lease may have ended, or is closed. */
   get signal(): AbortSignal {
+    // The timer does not run while the event loop is blocked.
+    if (this.#isConfirmed && performance.now() >= this.#validUntil) this.#lose("was not renewed in time");
     return this.stopped;
   }
 

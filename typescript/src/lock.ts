@@ -5,20 +5,26 @@
 
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { hasCode, timedOut, withOutcome } from "./errors.js";
+import { hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import { type Guard, LockMode_Kind, type ObserveResponse } from "./generated/atoll/v1/atoll.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { Coordination } from "./methods.js";
+import { CALL, checkOptions } from "./options.js";
 import { Feed } from "./resource.js";
-import { ignore } from "./waiting.js";
+import { ignore, within } from "./waiting.js";
 
 /** Each repeat of a waiting request is a write, so repeats are at least this far apart. */
 const WAIT_ATTEMPT_MS_MIN = 2000;
 const WAIT_ATTEMPT_MS_MAX = 30_000;
+/** A call that has timed out waits so long to leave the queue, and then leaves it in the background. */
+const LEAVE_MS_MAX = 100;
+
+/** @internal */
+export const LOCK = ["ttlMs", "waitMs", "lockDelayMs"];
 
 /** The signal ends the wait. It does not release a lock that was granted. */
 export interface LockOptions extends LeaseOptions {
-  /** Fails with `TimeoutError` if others have the lock for so long. By default there is no limit. */
+  /** Fails with `TimeoutError` if others have the lock for so long. By default this call's `timeoutMs`, or no limit. */
   waitMs?: number;
   /** How long the lock stays unavailable if its holder's TTL runs out. */
   lockDelayMs?: number;
@@ -33,6 +39,8 @@ interface Claim {
 
 /** A lock that this process holds. `validFor` and `signal` say whether it is still certain to hold it. */
 export class HeldLock extends Lease {
+  /** @internal */
+  protected override readonly kind: string = "held lock";
   /** @internal The token is 0 until the lock is granted. */
   readonly guard: Guard;
   readonly #claim: Claim;
@@ -94,8 +102,11 @@ export class HeldLock extends Lease {
 
 /** The leadership of an election. `release` resigns. */
 export class Leader extends HeldLock {
+  /** @internal */
+  protected override readonly kind = "leader";
   /** Changes the value that observers see. */
   async proclaim(value: Data, options?: CallOptions): Promise<void> {
+    checkOptions(options);
     const request = { ...this.guard, session: this.id, value: bytes(value) };
     await this.connection.command(Coordination.proclaim, request, options);
   }
@@ -119,22 +130,27 @@ export class Election {
 
   /** Waits until this process leads. Observers then see `value`, such as its address. */
   async campaign(value: Data, options: LockOptions = {}): Promise<Leader> {
+    checkOptions(options, [...LOCK, ...CALL]);
     const claim = { ...this.#claim, value: bytes(value) };
-    return acquire(() => new Leader(this.#connection, claim), options);
+    return acquire(this.#connection, () => new Leader(this.#connection, claim), options);
   }
 
   async leader(options?: CallOptions): Promise<Leadership | undefined> {
+    checkOptions(options);
     const { state } = await this.#connection.read(Coordination.showLock, this.#claim, options);
     return state?.leadership && { value: state.leadership.value, token: state.leadership.token };
   }
 
   /** Yields the current leader, and then the changes. Without a leader, it yields undefined. */
   observe(options: CallOptions = {}): Feed<Leadership | undefined> {
+    checkOptions(options);
     return new Observer(this.#connection, this.#claim, options);
   }
 }
 
 class Observer extends Feed<Leadership | undefined> {
+  /** @internal */
+  protected override readonly kind = "observer";
   readonly #responses: AsyncIterable<ObserveResponse>;
 
   constructor(connection: Connection, claim: Claim, options: CallOptions) {
@@ -155,24 +171,39 @@ class Observer extends Feed<Leadership | undefined> {
 }
 
 /** @internal Requests the lock with a session from `create`, and with a new one whenever that ends. */
-export async function acquire<Held extends HeldLock>(create: () => Held, options: LockOptions): Promise<Held> {
-  const waitEnds = performance.now() + Number(integer("waitMs", options.waitMs) ?? Infinity);
+export async function acquire<Held extends HeldLock>(
+  connection: Connection,
+  create: () => Held,
+  options: LockOptions,
+): Promise<Held> {
+  const isLimited = options.waitMs === undefined && options.timeoutMs !== undefined;
+  const waitMs = isLimited ? connection.timeoutOf(options) : Number(integer("waitMs", options.waitMs) ?? Infinity);
+  const waitEnds = performance.now() + waitMs;
+  const deadline = isLimited ? waitEnds : Infinity;
   for (let isFirst = true; ; isFirst = false) {
     // A request that has begun to wait also outlasts an outage.
     const timeoutMs = isFirst || options.waitMs !== undefined ? options.timeoutMs : Infinity;
     const held = create();
     try {
-      await held.after(held.request(waitEnds, { ...options, timeoutMs }), options.signal);
-      if (held.token !== 0n) return held;
+      const request = held.after(held.request(waitEnds, { ...options, timeoutMs }), options.signal);
+      const hasEnded = await within(request, deadline - performance.now());
+      if (hasEnded && held.token !== 0n) return held;
     } catch (error) {
       options.signal?.throwIfAborted();
       // If the session has expired, as in a paused process, the request joins the queue again.
       // If the keyspace is gone instead, the next session is not granted.
       if (held.id === 0n || !hasCode(error, "not_found")) throw withOutcome(error, "no");
     }
-    await held.close().catch(ignore);
+    await within(held.close(), isLimited ? LEAVE_MS_MAX : Infinity).catch(ignore);
     if (performance.now() >= waitEnds) {
-      throw timedOut(`lock ${held.guard.lock.toString()} was not free within ${options.waitMs ?? 0} ms`);
+      throw timedOut(`lock ${held.guard.lock.toString()} was not free within ${waitMs} ms`);
     }
   }
+}
+
+/** @internal */
+export function guardOf(held: HeldLock): Guard {
+  const guard = (held as Partial<HeldLock> | undefined)?.guard;
+  if (!guard) throw invalid("a guard needs the awaited result of lock or campaign");
+  return guard;
 }

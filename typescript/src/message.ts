@@ -1,6 +1,7 @@
 // The messages of streams, and their form in the schema.
 
 import { bytes, type Data, integer } from "./arguments.js";
+import { invalid } from "./errors.js";
 import * as wire from "./generated/atoll/v1/streams.js";
 import type { Fields } from "./methods.js";
 
@@ -14,6 +15,9 @@ export interface PublishOptions {
   /** Consumers get the message after this time. */
   delayMs?: number;
 }
+
+/** @internal */
+export const PUBLISH = ["id", "key", "subject", "headers", "delayMs"];
 
 /** A message of a stream. */
 export class Message {
@@ -44,10 +48,17 @@ export function newMessage(body: Data, options: PublishOptions): Fields<wire.New
   const headers = Object.entries(options.headers ?? {});
   return {
     body: bytes(body),
-    id: bytes(options.id ?? ""),
+    id: idOf(options.id ?? ""),
     key: bytes(options.key ?? ""),
     subject: bytes(options.subject ?? ""),
     headers: headers.map(([name, value]) => ({ name: bytes(name), value: bytes(value) })),
     delayMs: integer("delayMs", options.delayMs),
   };
+}
+
+/** A number, as from `JSON.parse`, counts as its digits. One that was rounded could equal another id. */
+function idOf(id: Data | number | bigint): Buffer {
+  if (typeof id === "number" && !Number.isSafeInteger(id))
+    throw invalid(`id is ${id}, but a number must be whole and below 2^53`);
+  return bytes(typeof id === "number" || typeof id === "bigint" ? String(id) : id);
 }

@@ -2,12 +2,14 @@ import type { CallOptions, Connection, Streamed } from "./connection.js";
 import { HEARTBEAT_MS } from "./endpoint.js";
 import { closed, hasCode } from "./errors.js";
 import type { Fields, Method } from "./methods.js";
-import { ignore, onAbort } from "./waiting.js";
+import { ignore, onAbort, yieldIfDue } from "./waiting.js";
 
 /** Something that stays open until it or its client is closed. */
 export abstract class Resource implements AsyncDisposable {
   /** @internal */
   readonly connection: Connection;
+  /** @internal What errors call it. */
+  protected abstract readonly kind: string;
   readonly #stopper = new AbortController();
   /** @internal Aborts when the resource's background work is to end. */
   readonly stopped = this.#stopper.signal;
@@ -30,7 +32,7 @@ export abstract class Resource implements AsyncDisposable {
       .then(() => this.finish?.())
       .finally(() => this.connection.resources.delete(this));
     this.#stopListening();
-    this.stop(closed(this.constructor.name.replace(/\B[A-Z]/g, " $&").toLowerCase()));
+    this.stop(closed(this.kind));
     return this.#closing;
   }
 
@@ -69,6 +71,7 @@ export abstract class Feed<T> extends Resource implements AsyncIterableIterator<
   #items: AsyncIterator<T, void> | undefined;
 
   async next(): Promise<IteratorResult<T, undefined>> {
+    await yieldIfDue();
     try {
       this.stopped.throwIfAborted();
       const next = await (this.#items ??= this.items()).next();

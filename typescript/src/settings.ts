@@ -1,8 +1,9 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { bytes, checkNames, type Data, integer } from "./arguments.js";
+import { bytes, type Data, integer } from "./arguments.js";
 import { invalid } from "./errors.js";
+import { checkOptions, checkStrictly } from "./options.js";
 
 export interface ConnectOptions {
   /**
@@ -28,7 +29,7 @@ export type Settings = ReturnType<typeof settingsOf>;
 
 /** Completes the options from the environment. */
 export function settingsOf(options: ConnectOptions) {
-  checkNames(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
+  checkStrictly(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
   const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
   const list = typeof endpoints === "string" ? endpoints : endpoints.join();
   const addresses = list.split(",").map((address) => address.trim());
@@ -41,6 +42,7 @@ export function settingsOf(options: ConnectOptions) {
 
 function tlsOf({ tls, tlsDir }: ConnectOptions): { ca: Buffer; cert?: Buffer; key?: Buffer } | undefined {
   if (tls && tlsDir) throw invalid("give either tls or tlsDir, not both");
+  if (tls) checkOptions(tls, ["ca", "cert", "key"]);
   const optional = (data?: Data) => (data ? bytes(data) : undefined);
   if (tls) return { ca: bytes(tls.ca), cert: optional(tls.cert), key: optional(tls.key) };
   const folder = tlsDir ?? variable("ATOLL_TLS_DIR");

@@ -1,16 +1,14 @@
-import { randomUUID } from "node:crypto";
-
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import * as controls from "./controls.js";
 import { invalid } from "./errors.js";
-import { Message, newMessage, type PublishOptions } from "./message.js";
-import { Streams } from "./methods.js";
+import type { Guard } from "./generated/atoll/v1/atoll.js";
+import { Message, newMessage, PUBLISH, type PublishOptions } from "./message.js";
+import { type Fields, Kv, type Method, Streams } from "./methods.js";
+import { CALL, checkOptions } from "./options.js";
+import { Publisher } from "./publisher.js";
 import { Feed } from "./resource.js";
 import { type ConsumeOptions, Worker } from "./worker.js";
-
-/** A stream knows an id for two minutes, so a later repeat could store the message twice. */
-const PUBLISH_MS_MAX = 100_000;
 
 export interface StreamOptions extends CallOptions {
   /** A message is removed once every consumer has acknowledged it. */
@@ -62,16 +60,22 @@ export interface StreamName {
 export class Stream {
   /** @internal */
   readonly name: StreamName;
+  /** @internal */
+  readonly guards: Guard[];
   readonly #connection: Connection;
+  readonly #publisher: Publisher;
 
   /** @internal */
-  constructor(connection: Connection, keyspace: string, stream: Buffer) {
+  constructor(connection: Connection, keyspace: string, stream: Buffer, guards: Guard[]) {
+    this.guards = guards;
     this.name = { keyspace, stream };
     this.#connection = connection;
+    this.#publisher = new Publisher(connection, this.name, guards);
   }
 
   /** Does nothing if the stream exists with the same options. */
   async create(options: StreamOptions = {}): Promise<void> {
+    checkOptions(options, ["work", "maxAgeMs", "maxBytes", "maxMessages", "partitions", "subjects", ...CALL]);
     const limits = {
       work: options.work,
       maxAgeMs: integer("maxAgeMs", options.maxAgeMs, 1),
@@ -80,7 +84,7 @@ export class Stream {
     };
     const partitions = Number(integer("partitions", options.partitions, 1) ?? 0);
     const request = { ...this.name, options: limits, partitions, subjects: options.subjects };
-    await this.#connection.write(Streams.create, request, options);
+    await this.#configure(Streams.create, request, options);
   }
 
   /** Returns when the message is durable. `duplicate` says that its `id` was known. */
@@ -88,16 +92,12 @@ export class Stream {
     body: Data,
     options: PublishOptions & CallOptions = {},
   ): Promise<{ offset: bigint; partition: number | undefined; duplicate: boolean }> {
-    const hasId = Boolean(options.id?.length);
-    const message = newMessage(body, hasId ? options : { ...options, id: randomUUID() });
-    const timeoutMs = Math.min(this.#connection.timeoutOf(options), PUBLISH_MS_MAX);
-    const request = { ...this.name, messages: [message] };
-    const response = await this.#connection.write(Streams.publish, request, { ...options, timeoutMs });
-    const { offset = 0n, partition, duplicate = false } = response.messages[0] ?? {};
-    return { offset, partition, duplicate: duplicate && hasId };
+    checkOptions(options, [...PUBLISH, ...CALL]);
+    return this.#publisher.publish(newMessage(body, options), options);
   }
 
   async info(options?: CallOptions): Promise<StreamInfo> {
+    checkOptions(options);
     const request = { ...this.name, countsOnly: true };
     const info = await this.#connection.read(Streams.info, request, options);
     const ends = info.partitions.map(({ next }, partition) => `${partition}:${next}`);
@@ -114,52 +114,69 @@ export class Stream {
   /** Stops the deliveries to a consumer. Messages in progress finish. */
   async pause(consumer: Data, options: controls.PauseOptions = {}): Promise<void> {
     const request = { ...this.name, consumer: bytes(consumer), ...controls.pauseOf(options) };
-    await this.#connection.write(Streams.pause, request, options);
+    await this.#configure(Streams.pause, request, options);
   }
 
   async resume(consumer: Data, options?: CallOptions): Promise<void> {
-    await this.#connection.write(Streams.resume, { ...this.name, consumer: bytes(consumer) }, options);
+    checkOptions(options);
+    await this.#configure(Streams.resume, { ...this.name, consumer: bytes(consumer) }, options);
   }
 
   /** Changes the limits of a consumer, over all its workers. It need not exist yet. */
   async limit(consumer: Data, options: controls.LimitOptions): Promise<void> {
     const request = { ...this.name, consumer: bytes(consumer), ...controls.limitsOf(options) };
-    await this.#connection.write(Streams.limit, request, options);
+    await this.#configure(Streams.limit, request, options);
   }
 
   /** Publishes a message at recurring times, with its time in the header `atoll-due`. A repeat changes nothing. */
   async setSchedule(name: Data, body: Data, options: controls.ScheduleOptions): Promise<controls.ScheduleInfo> {
     const request = { ...this.name, name: bytes(name), schedule: controls.scheduleOf(body, options) };
-    return controls.scheduleInfo(await this.#connection.write(Streams.setSchedule, request, options));
+    return controls.scheduleInfo(await this.#configure(Streams.setSchedule, request, options));
   }
 
   /** Fails with a `NotFoundError` if there is no such schedule, as it may after a lost response. */
   async deleteSchedule(name: Data, options?: CallOptions): Promise<void> {
-    await this.#connection.write(Streams.deleteSchedule, { ...this.name, name: bytes(name) }, options);
+    checkOptions(options);
+    await this.#configure(Streams.deleteSchedule, { ...this.name, name: bytes(name) }, options);
   }
 
   /** Returns the consumers that are paused or have limits, and the schedules. */
   async controls(
     options?: CallOptions,
   ): Promise<{ consumers: controls.ConsumerControl[]; schedules: controls.ScheduleInfo[] }> {
+    checkOptions(options);
     const { consumers, schedules } = await this.#connection.read(Streams.controls, this.name, options);
     return { consumers: consumers.map(controls.consumerControl), schedules: schedules.map(controls.scheduleInfo) };
   }
 
   /** Reads the messages in order, without a consumer. */
   read(options: ReadOptions = {}): Reader {
+    checkOptions(options, ["from", "follow", ...CALL]);
     return new Reader(this.#connection, this.name, options);
   }
 
   /** Joins a consumer, which is created if needed. Its workers share the messages. */
   async consume(consumer: Data, options: ConsumeOptions = {}): Promise<Worker> {
-    const worker = new Worker(this.#connection, this.name, consumer, options);
+    checkOptions(options, ["prefetch", "ttlMs", "tries", "holdMs", "byKey", "from", ...CALL]);
+    const worker = new Worker(this.#connection, this, consumer, options);
     return worker.after(worker.start(options));
+  }
+
+  /** These requests have no field for guards, so the guards are checked just before them. */
+  async #configure<Q, R>(method: Method<Q, R>, request: Fields<Q>, options?: CallOptions): Promise<R> {
+    if (this.guards.length > 0) {
+      // A transaction needs a key. The result of the comparison does not matter.
+      const parts = this.guards.map((it) => ({ keyspace: it.keyspace, guards: [it], compare: [{ key: it.lock }] }));
+      await this.#connection.command(Kv.transact, { parts }, options);
+    }
+    return this.#connection.write(method, request, options);
   }
 }
 
 /** The messages of a stream, each once. It continues at another node when its node fails. */
 export class Reader extends Feed<Message> {
+  /** @internal */
+  protected override readonly kind = "reader";
   readonly #name: StreamName;
   readonly #options: ReadOptions;
   /** The next offset of each partition. Without partitions, the only key is undefined. */

@@ -6,9 +6,10 @@ import { HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, invalid, timedOut, withOutcome } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/subjects.js";
 import { type Fields, Subjects } from "./methods.js";
+import { CALL, checkOptions } from "./options.js";
 import { Resource } from "./resource.js";
 import type { SendOptions, Subscription } from "./subjects.js";
-import { Condition, ignore, Semaphore, within } from "./waiting.js";
+import { Condition, ignore, Semaphore, within, yieldIfDue } from "./waiting.js";
 
 const INBOX_SUBSCRIPTION = 1n;
 const SUBJECT_BYTES_MAX = 1024;
@@ -19,6 +20,8 @@ type Answer = wire.SubjectsResponse_Message | "flushed" | AtollError;
 
 /** The call `Subjects.Open` that carries all of a client's subjects. It reopens when it breaks. */
 export class SubjectSession extends Resource {
+  /** @internal */
+  protected override readonly kind = "subject session";
   readonly #subscriptions = new Map<bigint, Subscription>();
   readonly #inbox = `_INBOX.${randomBytes(12).toString("hex")}`;
   /** By the reply subject of a request, or the number of a flush. */
@@ -35,10 +38,20 @@ export class SubjectSession extends Resource {
   #lastNumber = INBOX_SUBSCRIPTION;
   #hasPublished = false;
   #denial: AtollError | undefined;
+  /** The number of messages that were sent, without requests. */
+  #sent = 0;
+  /** How many of them a flush has confirmed, or `#loss` has covered. */
+  #accounted = 0;
+  /** Set when a call ends with unconfirmed messages, until a flush has reported that. */
+  #loss: AtollError | undefined;
+  /** For each flush in progress, the loss that it has to report. */
+  readonly #flushes = new Set<{ loss: AtollError | undefined }>();
 
-  constructor(connection: Connection) {
+  constructor(connection: Connection, previous?: SubjectSession) {
     super(connection);
+    this.#loss = previous && (previous.#loss ?? previous.#denial);
     this.#run().catch((error: unknown) => {
+      this.#recordLoss();
       this.#ender.abort(error);
       this.#changed.notifyAll();
       this.#subscriptions.forEach((subscription) => subscription.fail(error));
@@ -63,8 +76,9 @@ export class SubjectSession extends Resource {
     this.#sendNow({ unsubscribe: { subscription } });
   }
 
-  publish(subject: string, body: Data, options: SendOptions): Promise<void> {
-    return this.#send({ publish: frameOf(subject, body, options) }, options);
+  async publish(subject: string, body: Data, options: SendOptions): Promise<void> {
+    await this.#send({ publish: frameOf(subject, body, options) }, options, () => this.#sent++);
+    await yieldIfDue();
   }
 
   async request(subject: string, body: Data, options: SendOptions): Promise<wire.SubjectsResponse_Message> {
@@ -76,7 +90,11 @@ export class SubjectSession extends Resource {
   /** Waits until the earlier frames have taken effect. */
   async flush(options: CallOptions): Promise<void> {
     const flush = this.nextNumber();
-    await this.#exchange(flush, { flush: { flush } }, options);
+    const state = { loss: this.#loss };
+    this.#flushes.add(state);
+    await this.#exchange(flush, { flush: { flush } }, options).finally(() => this.#flushes.delete(state));
+    if (this.#loss === state.loss) this.#loss = undefined;
+    if (state.loss) throw state.loss;
     const denial = this.#denial;
     this.#denial = undefined;
     if (denial) throw denial;
@@ -85,6 +103,14 @@ export class SubjectSession extends Resource {
   protected override async finish(): Promise<void> {
     if (this.#hasPublished) await this.flush({}).catch(ignore);
     this.#ender.abort(this.stopped.reason);
+  }
+
+  #recordLoss(): void {
+    if (this.#sent === this.#accounted) return;
+    this.#accounted = this.#sent;
+    const message = "messages since the last flush may be lost, because the connection to their node broke";
+    this.#loss = AtollError.from({ code: "indeterminate", message, happened: "maybe" });
+    this.#flushes.forEach((flush) => (flush.loss = this.#loss));
   }
 
   /** Waits until the call can take the frame. */
@@ -116,11 +142,16 @@ export class SubjectSession extends Resource {
   async #exchange(key: string | bigint, frame: Frame, options: CallOptions): Promise<Answer> {
     const timeoutMs = this.connection.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
+    let sent = 0;
     let answered: Promise<Answer> | undefined;
     try {
-      await this.#send(frame, options, () => (answered = new Promise((resolve) => this.#awaited.set(key, resolve))));
+      await this.#send(frame, options, () => {
+        answered = new Promise((resolve) => this.#awaited.set(key, resolve));
+        sent = this.#sent;
+      });
       const answer = await within(Promise.resolve(answered), deadline - performance.now(), options.signal);
       if (answer instanceof Error) throw answer;
+      if (answer === "flushed") this.#accounted = Math.max(this.#accounted, sent);
       if (answer) return answer;
       throw timedOut(`no response from ${frame.publish?.subject ?? "the node"} within ${timeoutMs} ms`, "maybe");
     } finally {
@@ -142,6 +173,7 @@ export class SubjectSession extends Resource {
         this.#sendNow({ flush: { flush: 0n } });
       },
       onBreak: (error) => {
+        this.#recordLoss();
         this.#call = undefined;
         this.#isReady = false;
         this.#awaited.forEach((answer) => answer(withOutcome(error, "maybe")));
@@ -180,6 +212,7 @@ export class SubjectSession extends Resource {
 
 /** An invalid frame would end the call, so subjects, headers and sizes are checked before they are sent. */
 function frameOf(subject: string, body: Data, options: SendOptions) {
+  checkOptions(options, ["headers", ...CALL]);
   checkSubject(subject, /(^|\.)[*>](\.|$)/, "has a wildcard");
   const payload = bytes(body);
   const headers = Object.entries(options.headers ?? {}).map(([name, value]) => ({ name, value }));

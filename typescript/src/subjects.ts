@@ -52,6 +52,8 @@ export class SubjectMessage {
 /** The messages of a pattern, each at most once. It moves to another node when its node fails. */
 export class Subscription extends Feed<SubjectMessage> {
   /** @internal */
+  protected override readonly kind = "subscription";
+  /** @internal */
   readonly frame: SubjectsRequest_Subscribe;
   readonly #session: SubjectSession;
   readonly #onLost: SubscribeOptions["onLost"];

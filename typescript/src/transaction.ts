@@ -22,9 +22,10 @@ import type { CallOptions, Connection } from "./connection.js";
 import { AtollError, closed, hasCode, invalid, withOutcome } from "./errors.js";
 import * as wire from "./generated/atoll/v1/atoll.js";
 import type { Keyspace } from "./keyspace.js";
-import type { HeldLock } from "./lock.js";
-import { newMessage, type PublishOptions } from "./message.js";
+import { guardOf, type HeldLock } from "./lock.js";
+import { newMessage, PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv } from "./methods.js";
+import { checkOptions } from "./options.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import type { Stream } from "./stream.js";
 import { sleep } from "./waiting.js";
@@ -99,12 +100,14 @@ export class Transaction {
 
   put(keyspace: Keyspace | string, key: Data, value: Data, options: PutOptions = {}): void {
     const put = putOf(key, value, options);
+    checkOptions(options, ["ttlMs", "lease"]);
     this.#part(keyspace).writes.set(textOf(put.key), put);
   }
 
   /** Adds at the commit, and causes no retry. The key can't be read afterwards, or also be put or deleted. */
   increment(keyspace: Keyspace | string, key: Data, amount: number | bigint = 1, options: IncrementOptions = {}): void {
     const step = incrementOf(key, amount, options);
+    checkOptions(options, ["min", "max", "ttlMs"]);
     const { increments } = this.#part(keyspace);
     const earlier = increments.get(textOf(step.key));
     if (earlier && [earlier, step].some((it) => (it.min ?? it.max) !== undefined)) {
@@ -120,27 +123,31 @@ export class Transaction {
   }
 
   publish(stream: Stream, body: Data, options: PublishOptions = {}): void {
+    checkOptions(options, PUBLISH);
     const publish = { stream: stream.name.stream, messages: [newMessage(body, options)] };
     this.#part(stream.name.keyspace).messages.push({ publish });
+    stream.guards.forEach((guard) => this.#guards.add(guard));
   }
 
   /** If the worker has lost the message, the transaction fails with the cause "message_lost". */
   ack(delivery: Delivery): void {
     const { keyspace, ...ack } = delivery.receipt;
     this.#part(keyspace).messages.push({ ack });
+    delivery.guards.forEach((guard) => this.#guards.add(guard));
     this.deliveries.add(delivery);
   }
 
-  nak(delivery: Delivery, { delayMs }: NakOptions = {}): void {
+  nak(delivery: Delivery, options: NakOptions = {}): void {
+    checkOptions(options, ["delayMs"]);
     const { keyspace, ...receipt } = delivery.receipt;
-    this.#part(keyspace).messages.push({ nak: { delivery: receipt, pauseMs: integer("delayMs", delayMs) } });
+    this.#part(keyspace).messages.push({ nak: { delivery: receipt, pauseMs: integer("delayMs", options.delayMs) } });
     this.deliveries.add(delivery);
   }
 
   /** If the lock has passed on, a transaction that writes fails with the cause "lock_lost". */
   guardedBy(held: HeldLock): void {
     this.#checkOpen();
-    this.#guards.add(held.guard);
+    this.#guards.add(guardOf(held));
   }
 
   /** @internal Commits the writes, or with "reads" only checks that the reads fit together. */
@@ -176,14 +183,17 @@ export class Transaction {
     return kv?.value;
   }
 
-  async #scan(keyspace: Keyspace | string, range: KeyRange, { limit, descending }: ScanLimits): Promise<Pair[]> {
+  async #scan(keyspace: Keyspace | string, range: KeyRange, limits: ScanLimits): Promise<Pair[]> {
+    checkOptions(limits, ["limit", "descending"]);
+    const { descending } = limits;
+    const limit = limits.limit === undefined ? undefined : Number(integer("limit", limits.limit));
     const part = this.#part(keyspace);
     const span = spanOf(range);
     const isInside = (key: Buffer) => key.compare(span.start) >= 0 && (!span.end || key.compare(span.end) < 0);
     part.checkReadable(isInside);
     const writes = [...part.writes.values()].filter(({ key }) => isInside(key));
     const deletes = writes.filter((it) => !it.value).length;
-    const stored = limit === undefined ? undefined : Number(integer("limit", limit)) + deletes;
+    const stored = limit === undefined ? undefined : limit + deletes;
     const options = { ...this.#options, descending, limit: stored };
     const found = new Map<string, Pair>();
     let size = 0;

@@ -1,5 +1,8 @@
 // Waits that end with a timeout or an AbortSignal.
 
+import { setImmediate } from "node:timers";
+
+const YIELD_INTERVAL_MS = 5;
 /** Node runs a timer with a longer delay at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
@@ -31,6 +34,24 @@ export function startTimer(ms: number, action: () => void): NodeJS.Timeout | und
 
 export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   await new Condition().wait(ms, signal);
+}
+
+let yieldedAt = 0;
+let yielding: Promise<void> | undefined;
+
+/**
+ * Lets timers and sockets run every few milliseconds. A loop that awaits only buffered items would
+ * otherwise stop all renewals. Callers continue in the order of their calls.
+ */
+export function yieldIfDue(): Promise<void> | undefined {
+  if (performance.now() - yieldedAt < YIELD_INTERVAL_MS) return yielding;
+  return (yielding ??= new Promise((resolve) => {
+    setImmediate(() => {
+      yieldedAt = performance.now();
+      yielding = undefined;
+      resolve();
+    });
+  }));
 }
 
 /** Returns undefined after the timeout. The work continues then, and also after an abort. */

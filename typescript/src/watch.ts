@@ -16,6 +16,8 @@ export type WatchEvent =
 
 /** The changes of some keys, each once. It continues at another node when its node fails. */
 export class Watch extends Feed<WatchEvent> {
+  /** @internal */
+  protected override readonly kind = "watch";
   readonly #responses: AsyncGenerator<WatchResponse, void>;
   #position: string;
 

@@ -5,11 +5,14 @@
 
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
+import { hasCode, timedOut } from "./errors.js";
+import type { Guard } from "./generated/atoll/v1/atoll.js";
 import type { StreamDelivery, StreamJoin } from "./generated/atoll/v1/streams.js";
 import { Message } from "./message.js";
 import { type Fields, Streams } from "./methods.js";
+import { CALL, checkOptions } from "./options.js";
 import { Feed } from "./resource.js";
-import type { StreamName } from "./stream.js";
+import type { Stream, StreamName } from "./stream.js";
 import { runTransaction, type Transaction } from "./transaction.js";
 import { Condition, ignore, startTimer, within } from "./waiting.js";
 
@@ -45,7 +48,11 @@ type Join = Fields<StreamJoin> & StreamName & { consumer: Buffer; ttlMs: number 
 /** Yields messages. Closing it returns those that are not acknowledged, without a failure. */
 export class Worker extends Feed<Delivery> {
   /** @internal */
+  protected override readonly kind = "worker";
+  /** @internal */
   readonly join: Join;
+  /** @internal */
+  readonly guards: Guard[];
   /** Fetched, and not yet given to the program. */
   readonly #queue: Delivery[] = [];
   readonly #inProgress = new Set<Delivery>();
@@ -56,9 +63,10 @@ export class Worker extends Feed<Delivery> {
   #fetching = Promise.resolve(0);
   #token = "";
   #last: Delivery | undefined;
+  #draining: Promise<void> | undefined;
 
   /** @internal */
-  constructor(connection: Connection, name: StreamName, consumer: Data, options: ConsumeOptions) {
+  constructor(connection: Connection, { name, guards }: Stream, consumer: Data, options: ConsumeOptions) {
     const from = String(options.from ?? "");
     const join = {
       ...name,
@@ -72,6 +80,7 @@ export class Worker extends Feed<Delivery> {
     };
     super(connection, options.signal);
     this.join = join;
+    this.guards = guards;
   }
 
   /** @internal Joins the consumer, and starts the background loop. */
@@ -81,12 +90,32 @@ export class Worker extends Feed<Delivery> {
     this.#run().catch((error: unknown) => this.fail(error));
   }
 
+  /**
+   * Yields no more messages, waits until those that the program has are acknowledged or failed, and
+   * closes the worker. By default it waits without a limit. A timeout or an abort closes the worker too.
+   */
+  async drain(options: CallOptions = {}): Promise<void> {
+    checkOptions(options);
+    const timeoutMs = this.connection.timeoutOf({ timeoutMs: options.timeoutMs ?? Infinity });
+    this.#draining ??= this.#waitUntilIdle();
+    const idle = this.#draining.then(() => true);
+    try {
+      if (!(await within(idle, timeoutMs, options.signal)))
+        throw timedOut(`the worker still had messages in progress after ${timeoutMs} ms`);
+    } catch (error) {
+      this.close().catch(ignore);
+      if (!hasCode(error, "closed")) throw error;
+    }
+    await this.close();
+  }
+
   /** Leaving the loop before `ack` or `nak`, as an exception does, fails the current message. */
   override async return(): Promise<IteratorResult<Delivery, undefined>> {
     await this.#last?.settling;
     if (this.#last && this.#inProgress.has(this.#last) && !this.stopped.aborted) {
       await this.#last.nak().catch(ignore);
     }
+    await this.#draining?.catch(ignore);
     return super.return();
   }
 
@@ -98,7 +127,7 @@ export class Worker extends Feed<Delivery> {
   /** @internal */
   protected async *items(): AsyncGenerator<Delivery, void> {
     for (;;) {
-      const delivery = this.#queue.shift();
+      const delivery = this.#draining ? undefined : this.#queue.shift();
       if (!delivery) await this.#arrived.wait(Infinity, this.stopped);
       else if (this.#inProgress.has(delivery)) yield (this.#last = delivery);
     }
@@ -121,6 +150,12 @@ export class Worker extends Feed<Delivery> {
     }
   }
 
+  async #waitUntilIdle(): Promise<void> {
+    const queued = new Set(this.#queue);
+    const begun = [...this.#inProgress].filter((it) => !queued.has(it));
+    while (begun.some((it) => this.#inProgress.has(it))) await this.#settled.wait(Infinity, this.stopped);
+  }
+
   async #leave(): Promise<void> {
     const { keyspace, stream, consumer } = this.join;
     if (this.#token) await this.connection.poll(Streams.leave, { keyspace, stream, consumer, worker: this.#token }, {});
@@ -140,7 +175,9 @@ export class Worker extends Feed<Delivery> {
   /** Returns the pause before the next call. */
   async #fetch(waitMs: number, limits: { attemptMs?: number; timeoutMs?: number }): Promise<number> {
     const inProgress = this.#inProgress.size;
-    const request = { join: this.join, worker: this.#token, inProgress, waitMs };
+    // A worker without room is renewed, and gets no messages.
+    const reported = this.#draining ? this.join.prefetch : inProgress;
+    const request = { join: this.join, worker: this.#token, inProgress: reported, waitMs };
     const options = { ...limits, signal: this.#ender.signal };
     const response = await this.connection.poll(Streams.fetch, request, options);
     const hasSettledMeanwhile = this.#inProgress.size < inProgress;
@@ -163,6 +200,8 @@ export class Delivery extends Message {
   settling = Promise.resolve();
   /** @internal Names the delivery in an ack or nak. */
   readonly receipt: StreamName & { consumer: Buffer; offset: bigint; token: bigint };
+  /** @internal They apply to an ack. A former holder may still return the message. */
+  readonly guards: Guard[];
   readonly #worker: Worker;
   readonly #holdTimer: NodeJS.Timeout | undefined;
   #nakTimer: NodeJS.Timeout | undefined;
@@ -172,6 +211,7 @@ export class Delivery extends Message {
     super(delivery.message, delivery.partition);
     this.failures = Number(delivery.failures);
     this.#worker = worker;
+    this.guards = worker.guards;
     const { keyspace, stream, consumer } = worker.join;
     this.receipt = { keyspace, stream, consumer, offset: this.offset, token: delivery.token };
     // After the hold time, the cluster takes the message back.
@@ -179,13 +219,15 @@ export class Delivery extends Message {
   }
 
   /** Fails with `PreconditionFailedError` if the worker has lost the message. */
-  ack(options: CallOptions = {}): Promise<void> {
+  async ack(options: CallOptions = {}): Promise<void> {
+    checkOptions(options);
     return this.#settle((tx) => tx.ack(this), options);
   }
 
   /** Counts a failure. The message comes again, or becomes a dead letter. */
-  nak(options: NakOptions & CallOptions = {}): Promise<void> {
-    return this.#settle((tx) => tx.nak(this, options), options);
+  async nak(options: NakOptions & CallOptions = {}): Promise<void> {
+    checkOptions(options, ["delayMs", ...CALL]);
+    return this.#settle((tx) => tx.nak(this, { delayMs: options.delayMs }), options);
   }
 
   /** @internal The worker no longer has the message. */

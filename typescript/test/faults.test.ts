@@ -52,9 +52,11 @@ test("a write without an answer is reported as maybe, also after a later refusal
   proxy.drops = () => true;
   await assert.rejects(db.keyspace().put("a", "", { timeoutMs: 300 }), { happened: "maybe" });
   await assert.rejects(db.keyspace().get("a", { timeoutMs: 300 }), { happened: "no" });
-  proxy.dropped = 0;
-  proxy.drops = () => proxy.dropped === 0;
-  await assert.rejects(db.keyspace("nowhere").put("a", ""), { code: "not_found", happened: "maybe" });
+  // A late answer to one of those calls must not be the one that is dropped.
+  using fresh = await Proxy.start(node);
+  await using other = await cluster.connect({ endpoints: fresh.address });
+  fresh.drops = () => fresh.dropped === 0;
+  await assert.rejects(other.keyspace("nowhere").put("a", ""), { code: "not_found", happened: "maybe" });
 });
 
 test("a refused guard settles the earlier attempts of a transaction, but not those of a put", async () => {
@@ -68,6 +70,32 @@ test("a refused guard settles the earlier attempts of a transaction, but not tho
   proxy.dropped = 0;
   const refused = db.transaction((tx) => tx.put(keys, "a", ""));
   await assert.rejects(refused, { cause: "lock_lost", happened: "no" });
+});
+
+test("a guarded publish whose answer is lost returns its offset", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  await using held = await direct.keyspace().lock(newName());
+  const stream = db.keyspace().guardedBy(held).stream(newName());
+  await stream.create();
+  proxy.drops = () => proxy.dropped === 0;
+  assert.equal((await stream.publish("once")).offset, 1n);
+  assert.equal((await stream.info()).messages, 1n);
+});
+
+test("a call that gives up its turn lets no later call overtake a retry", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const keys = db.keyspace();
+  proxy.drops = (method) => method === "Kv/Delete";
+  const first = keys.delete("turn");
+  const second = keys.put("turn", "second", { timeoutMs: 1 });
+  const third = keys.put("turn", "third");
+  await assert.rejects(second, { code: "deadline_exceeded", happened: "no" });
+  await keys.put("another", "");
+  assert.equal(await direct.keyspace().get("turn"), undefined);
+  proxy.drops = () => false;
+  await Promise.all([first, third]);
 });
 
 test("leaving a worker's loop does not fail a message whose ack is in progress", async (context) => {
@@ -203,4 +231,53 @@ test("a worker keeps its message, and a holder its lock, while their node is kil
 
   const unreachable = connect({ endpoints: three.endpoints.slice(0, 1), timeoutMs: 200 });
   await assert.rejects(unreachable, (error: AtollError) => error.happened === "no" && error.retry === "now");
+});
+
+test("calls on one key are sent together, and each has its own result", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const stream = await newStream(db);
+  let calls = 0;
+  proxy.drops = () => ++calls === 2;
+  const numbers = Array.from({ length: 300 }, (_, index) => BigInt(index + 1));
+  assert.deepEqual(
+    await Promise.all(numbers.map(async () => (await stream.publish("", { key: "k" })).offset)),
+    numbers,
+  );
+  assert.ok(calls < numbers.length);
+  const offsets = (all: object[]) =>
+    Promise.all(
+      all.map((it) =>
+        stream.publish("", { key: "k", ...it }).then(
+          ({ offset }) => offset,
+          (error) => error.code,
+        ),
+      ),
+    );
+  assert.deepEqual(await offsets([{}, { id: "a" }, { id: "a" }]), [301n, 302n, 302n]);
+  assert.deepEqual(await offsets([{}, {}, { delayMs: 1e12 }, {}]), [303n, 304n, "invalid_argument", 305n]);
+
+  const keys = db.keyspace();
+  const count = () => Promise.all(numbers.map(() => keys.increment("burst")));
+  assert.deepEqual(await Promise.all([count(), keys.delete("burst"), count()]), [numbers, true, numbers]);
+});
+
+test("a stream takes those messages of a batch for which it has room", async () => {
+  const stream = direct.keyspace().stream(newName());
+  await stream.create({ work: true, maxMessages: 3 });
+  const ender = new AbortController();
+  const publish = () => stream.publish("", { key: "k", signal: ender.signal });
+  const fitting = [publish(), publish(), publish()];
+  const refused = assert.rejects(publish());
+  await Promise.all(fitting);
+  ender.abort();
+  await refused;
+});
+
+test("the start of a watch ends at its timeout", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  proxy.isFrozen = true;
+  const watch = db.keyspace().watch("a", { timeoutMs: 1 });
+  await assert.rejects(watch, { code: "deadline_exceeded", happened: "no" });
 });

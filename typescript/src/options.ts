@@ -1,0 +1,89 @@
+// Checks the names and types of options at run time, because not every caller has a compiler.
+
+import { invalid } from "./errors.js";
+
+/** The options of every call. */
+export const CALL = ["signal", "timeoutMs"];
+const WARNINGS_MAX = 100;
+
+type Type = [description: string, fits: (value: unknown) => boolean];
+
+const FLAG: Type = ["true or false", (it) => typeof it === "boolean" || it === 0 || it === 1];
+const TEXT: Type = ["a string", (it) => typeof it === "string"];
+const RECORD: Type = ["a plain object", isPlain];
+
+/** A name has the same type in all calls. Numbers and data are checked where they are converted. */
+const TYPES: Record<string, Type> = {
+  byKey: FLAG,
+  cron: TEXT,
+  descending: FLAG,
+  endpoints: ["a string or an array of strings", (it) => typeof it === "string" || isTexts(it)],
+  follow: FLAG,
+  headers: RECORD,
+  lease: ["a lease", (it) => typeof (it as { id?: unknown }).id === "bigint"],
+  missed: TEXT,
+  onLost: ["a function", (it) => typeof it === "function"],
+  overlap: TEXT,
+  password: TEXT,
+  protocol: TEXT,
+  queue: TEXT,
+  shared: FLAG,
+  signal: ["an AbortSignal", (it) => typeof (it as Partial<AbortSignal>).throwIfAborted === "function"],
+  splitKeys: ["an array", Array.isArray],
+  subjects: ["an array of strings", isTexts],
+  timeZone: TEXT,
+  tls: ["a plain object", (it) => it === false || isPlain(it)],
+  tlsDir: TEXT,
+  until: ["a Date", (it) => typeof (it as Partial<Date>).getTime === "function"],
+  user: TEXT,
+  work: FLAG,
+};
+
+const warnings = new Set<string>();
+
+/** Refuses an option of the wrong type. An unknown one gets a warning, since released programs may pass it. */
+export function checkOptions(options: unknown, known = CALL, onUnknown = warn): void {
+  if (options === undefined) return;
+  if (!isPlain(options)) throw invalid(`the options have the type ${typeOf(options)}, but must be a plain object`);
+  for (const [name, value] of Object.entries(options)) {
+    const type = TYPES[name];
+    if (!known.includes(name)) {
+      onUnknown(`there is no option ${name}, only ${known.join(", ")}`);
+    } else if (type && value !== undefined && value !== null && !type[1](value)) {
+      throw invalid(`${name} has the type ${typeOf(value)}, but must be ${type[0]}`);
+    }
+  }
+}
+
+/** As {@link checkOptions}, but refuses an unknown option. */
+export function checkStrictly(options: object, known: string[]): void {
+  checkOptions(options, known, (message) => {
+    throw invalid(message);
+  });
+}
+
+/** Emits each warning once. */
+export function warn(message: string): void {
+  if (warnings.has(message) || warnings.size >= WARNINGS_MAX) return;
+  warnings.add(message);
+  process.emitWarning(message, "AtollWarning");
+}
+
+/** Converts a bigint, or text such as that of an environment variable. */
+export function numberOf(name: string, value: unknown): number {
+  const isText = typeof value === "string" && value.trim() !== "";
+  if (isText || typeof value === "number" || typeof value === "bigint" || value === null) return Number(value);
+  throw invalid(`${name} has the type ${typeOf(value)}, but must be a number`);
+}
+
+export function isPlain(value: unknown): value is Record<string, unknown> {
+  return typeOf(value) === "Object";
+}
+
+function isTexts(value: unknown): boolean {
+  return Array.isArray(value) && value.every((it) => typeof it === "string");
+}
+
+function typeOf(value: unknown): string {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
+}
