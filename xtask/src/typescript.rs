@@ -16,7 +16,8 @@ pub(crate) fn build(root: &Path) -> Result<()> {
     }
     require(&mut npm(root, "ci --ignore-scripts --prefer-offline --no-audit --no-fund"))?;
     require(&mut npm(root, "run build"))?;
-    require(&mut npm(root, "run lint"))
+    require(&mut npm(root, "run lint"))?;
+    require(&mut npm(root, "run lint:package"))
 }
 
 /// Runs the package's tests against the binary of the long tests.

@@ -1,0 +1,31 @@
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
+import { test } from "node:test";
+
+import * as imported from "atoll-client";
+import { build } from "esbuild";
+
+import { Cluster, run } from "./cluster.js";
+
+test("import and require give the same classes", () => {
+  assert.deepEqual({ ...imported }, { ...createRequire(import.meta.url)("atoll-client") });
+});
+
+test("minified bundles reach a node, and their errors keep their names", async () => {
+  await using cluster = await Cluster.start(1);
+  const contents = `import { connect } from "atoll-client";
+    connect("${cluster.endpoints.join()}").then(async (db) => {
+      await db.keyspace("nowhere").get("a").catch((error) => console.log(error.name));
+      await db.close();
+    });`;
+  const banner = /--banner:js='(.*)'/.exec(readFileSync("README.md", "utf8"))?.[1] ?? "";
+  for (const [format, outfile, js] of [
+    ["cjs", "build/bundle.cjs", ""],
+    ["esm", "build/bundle.mjs", banner],
+  ] as const) {
+    const stdin = { contents, resolveDir: "." };
+    await build({ stdin, format, outfile, banner: { js }, bundle: true, minify: true, platform: "node" });
+    assert.equal((await run(process.execPath, [outfile])).stdout, "NotFoundError\n");
+  }
+});
