@@ -5,6 +5,7 @@ mod consume;
 mod controls;
 mod deliveries;
 mod fetch;
+mod jobs;
 mod subjects;
 mod worker_state;
 
@@ -261,6 +262,131 @@ impl streams_server::Streams for Services {
         Ok(Response::new(controls::encode_controls(controls)))
     }
 
+    async fn get_schedule(
+        &self,
+        request: Request<pb::StreamGetScheduleRequest>,
+    ) -> RpcResult<pb::StreamGetScheduleResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        let found = stream.schedule(wire.name).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamGetScheduleResponse {
+            schedule: found.map(controls::encode_status),
+        }))
+    }
+
+    async fn schedules(
+        &self,
+        request: Request<pb::StreamSchedulesRequest>,
+    ) -> RpcResult<pb::StreamSchedulesResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        let page = stream.schedules(wire.after, jobs::page_limit(wire.limit)).await;
+        page.map(controls::encode_page).map(Response::new).map_err(refused)
+    }
+
+    async fn pause_schedule(
+        &self,
+        request: Request<pb::StreamPauseScheduleRequest>,
+    ) -> RpcResult<pb::StreamPauseScheduleResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        stream.pause_schedule(wire.name).await.map_err(refused_in(&stream))?;
+        Ok(Response::new(pb::StreamPauseScheduleResponse {}))
+    }
+
+    async fn resume_schedule(
+        &self,
+        request: Request<pb::StreamResumeScheduleRequest>,
+    ) -> RpcResult<pb::StreamResumeScheduleResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        stream.resume_schedule(wire.name).await.map_err(refused_in(&stream))?;
+        Ok(Response::new(pb::StreamResumeScheduleResponse {}))
+    }
+
+    async fn run_schedule(
+        &self,
+        request: Request<pb::StreamRunScheduleRequest>,
+    ) -> RpcResult<pb::PublishedJob> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
+        let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
+        jobs::run_schedule(&stream, wire.name).await.map(Response::new).map_err(refused_in(&stream))
+    }
+
+    async fn publish_job(
+        &self,
+        request: Request<pb::StreamPublishJobRequest>,
+    ) -> RpcResult<pb::PublishedJob> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        jobs::publish(&stream, wire.message, wire.due_at_ms)
+            .await
+            .map(Response::new)
+            .map_err(refused)
+    }
+
+    async fn list_jobs(
+        &self,
+        request: Request<pb::StreamListJobsRequest>,
+    ) -> RpcResult<pb::StreamListJobsResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream.clone());
+        jobs::list(&stream, wire).await.map(Response::new).map_err(refused_in(&stream))
+    }
+
+    async fn count_jobs(
+        &self,
+        request: Request<pb::StreamCountJobsRequest>,
+    ) -> RpcResult<pb::StreamCountJobsResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        let counts = stream.count_jobs(wire.consumer).await.map_err(refused_in(&stream))?;
+        Ok(Response::new(jobs::encode_counts(&counts)))
+    }
+
+    async fn cancel_job(
+        &self,
+        request: Request<pb::StreamCancelJobRequest>,
+    ) -> RpcResult<pb::JobOutcome> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
+        let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
+        let outcome = stream.cancel_job(wire.job.parse().map_err(refused)?).await;
+        outcome.map(jobs::encode_outcome).map(Response::new).map_err(refused)
+    }
+
+    async fn run_job_now(
+        &self,
+        request: Request<pb::StreamRunJobNowRequest>,
+    ) -> RpcResult<pb::JobOutcome> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
+        let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
+        let outcome = stream.run_job_now(wire.job.parse().map_err(refused)?).await;
+        outcome.map(jobs::encode_outcome).map(Response::new).map_err(refused)
+    }
+
+    async fn purge_jobs(
+        &self,
+        request: Request<pb::StreamPurgeJobsRequest>,
+    ) -> RpcResult<pb::StreamPurgeJobsResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        let jobs = stream.purge_jobs().await.map_err(refused)?;
+        Ok(Response::new(pb::StreamPurgeJobsResponse { jobs }))
+    }
+
+    async fn purge_dead_jobs(
+        &self,
+        request: Request<pb::StreamPurgeDeadJobsRequest>,
+    ) -> RpcResult<pb::StreamPurgeDeadJobsResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        let jobs = stream.purge_dead_jobs().await.map_err(refused)?;
+        Ok(Response::new(pb::StreamPurgeDeadJobsResponse { jobs }))
+    }
+
     async fn fetch(
         &self,
         request: Request<pb::StreamFetchRequest>,
@@ -289,10 +415,10 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamNakRequest>,
     ) -> RpcResult<pb::StreamNakResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        let pb::StreamNakRequest { stream, consumer, offset, token, pause_ms, .. } = wire;
+        let pb::StreamNakRequest { stream, consumer, offset, token, pause_ms, reason, .. } = wire;
         let delivery = DeliveryId { stream, consumer, offset, token: Token(token) };
         let stream = keyspace.stream(delivery.stream.clone());
-        let nak = |delivery| StreamOp::Nak { delivery, pause_ms };
+        let nak = |delivery| stream.nak_op(delivery, pause_ms, &reason);
         stream.end_delivery(&delivery, nak).await.map_err(refused)?;
         Ok(Response::new(pb::StreamNakResponse {}))
     }

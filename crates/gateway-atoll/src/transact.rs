@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use atoll_api::refusal::keyspace_over_quota;
-use atoll_api::{CommandId, Op, Refused, Reply, StreamStep, TxnOp};
+use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_client::{Keyspace, OnceResponse, TxnResponse};
 use atoll_client_connection::ids::random;
@@ -81,10 +81,11 @@ pub(super) async fn run(
 fn name_partitions(txn: &mut pb::TxnResponse, plan: &Plan, streams: &PartitionedStreams) {
     let steps = if txn.succeeded { &plan.then } else { &plan.otherwise };
     for ((keyspace, step), result) in steps.iter().zip(&mut txn.results) {
-        if let Some(StreamStep::Publish { stream, message }) = step.on_stream()
+        if let Some(step) = step.on_stream()
+            && let Some(message) = step.message()
             && let Some(pb::txn_step_result::Result::Publish(published)) = &mut result.result
             && let Some(appended) = published.messages.first_mut()
-            && let Some(partitions) = streams.visible(*keyspace, stream)
+            && let Some(partitions) = streams.visible(*keyspace, step.stream())
         {
             let mut names = [&message.key, &message.subject].into_iter().chain(&message.id);
             let is_selected = names.any(|name| !name.is_empty());

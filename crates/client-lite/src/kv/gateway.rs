@@ -1,8 +1,9 @@
 //! Raw requests to single-shard keyspaces, for gateways that translate other protocols.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Op, Reply};
+use atoll_api::{CommandId, Op, Reply};
 use atoll_base::{Failure, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
@@ -16,6 +17,14 @@ use crate::rpc::call::{Applied, Where};
 const FIRST: Bytes = Bytes::new();
 
 impl Keyspace {
+    /// Returns a handle for a single command on a stream, which is sent under this id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_stream_command_id(mut self, id: Option<CommandId>) -> Self {
+        self.stream_command_id = id.map(Arc::new);
+        self
+    }
+
     /// Sends a read request to the keyspace's first shard, with retries until the timeout.
     ///
     /// Not part of the stable API: its argument and result are internal types that may change.

@@ -36,6 +36,8 @@ pub struct Keyspace {
     pub(crate) user: Option<Arc<str>>,
     /// The caller for whom a gateway grants leases and creates partitions.
     pub(crate) owner: Option<Arc<Owner>>,
+    /// The id that a gateway's caller has given to its one command on a stream.
+    pub(crate) stream_command_id: Option<Arc<atoll_api::CommandId>>,
     pub(crate) leaderless: LeaderlessOptions,
 }
 
@@ -109,6 +111,7 @@ impl Client {
             guards: Arc::new([]),
             user: None,
             owner: None,
+            stream_command_id: None,
             leaderless: LeaderlessOptions::default(),
         }
     }

@@ -415,7 +415,9 @@ impl Stream {
             return Ok(Reply::Stream(reply));
         }
         let op = self.keyspace.with_owner(Op::Stream(op));
-        Ok(self.keyspace.inner().command(dest, op, deadline).await?.reply)
+        let id = self.keyspace.stream_command_id.as_deref().copied();
+        let command = atoll_api::Command { id, op };
+        Ok(self.keyspace.inner().execute(dest, command, deadline).await?.reply)
     }
 
     async fn query(&self, query: StreamQuery) -> Result<StreamQueryResponse, Failure> {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use atoll_base::Code;
 use atoll_client::{
-    ConsumerControl, ConsumerLimits, Failure, Occurrence, Schedule, ScheduleStatus, StreamControls,
-    Timing,
+    ConsumerControl, ConsumerLimits, Failure, Occurrence, Schedule, SchedulePage, ScheduleStatus,
+    StreamControls, Timing,
 };
 use atoll_transport::call::{decode_new_messages, encode_new_message};
 use atoll_wire::v1 as pb;
@@ -47,8 +47,18 @@ fn invalid(text: &str) -> Failure {
 
 pub(super) fn encode_controls(controls: StreamControls) -> pb::StreamControlsResponse {
     pb::StreamControlsResponse {
+        has_more_schedules: controls.has_more_schedules,
+        schedule_count: controls.schedule_count,
         consumers: controls.consumers.into_iter().map(encode_consumer).collect(),
         schedules: controls.schedules.into_iter().map(encode_status).collect(),
+    }
+}
+
+pub(super) fn encode_page(page: SchedulePage) -> pb::StreamSchedulesResponse {
+    pb::StreamSchedulesResponse {
+        schedules: page.schedules.into_iter().map(encode_status).collect(),
+        next: page.next.unwrap_or_default(),
+        total: page.total,
     }
 }
 
@@ -89,6 +99,7 @@ pub(super) fn encode_status(status: ScheduleStatus) -> pb::ScheduleStatus {
         next: status.next.into_iter().map(time).collect(),
         last: status.last.map(time).unwrap_or_default(),
         published: status.published,
+        paused: status.is_paused,
         skipped: status.skipped,
         problem: status.problem.unwrap_or_default(),
     }

@@ -230,6 +230,20 @@ fn streams(method: &str) -> Option<Method> {
         "SetSchedule" => unary(field!(pb::StreamSetScheduleRequest, ReadWrite, stream)),
         "DeleteSchedule" => unary(field!(pb::StreamDeleteScheduleRequest, ReadWrite, stream)),
         "Controls" => unary(field!(pb::StreamControlsRequest, Read, stream)),
+        "GetSchedule" => unary(field!(pb::StreamGetScheduleRequest, Read, stream)),
+        "Schedules" => unary(field!(pb::StreamSchedulesRequest, Read, stream)),
+        "PauseSchedule" => unary(field!(pb::StreamPauseScheduleRequest, ReadWrite, stream)),
+        "ResumeSchedule" => unary(field!(pb::StreamResumeScheduleRequest, ReadWrite, stream)),
+        "RunSchedule" => unary(field!(pb::StreamRunScheduleRequest, ReadWrite, stream)),
+        "PublishJob" => unary(field!(pb::StreamPublishJobRequest, Write, stream)),
+        "ListJobs" => unary(field!(pb::StreamListJobsRequest, Read, stream)),
+        "CountJobs" => unary(field!(pb::StreamCountJobsRequest, Read, stream)).lasting(Long),
+        "CancelJob" => unary(field!(pb::StreamCancelJobRequest, ReadWrite, stream)),
+        "RunJobNow" => unary(field!(pb::StreamRunJobNowRequest, ReadWrite, stream)),
+        "PurgeJobs" => unary(field!(pb::StreamPurgeJobsRequest, ReadWrite, stream)).lasting(Long),
+        "PurgeDeadJobs" => {
+            unary(field!(pb::StreamPurgeDeadJobsRequest, ReadWrite, stream)).lasting(Long)
+        }
         "Info" => unary(field!(pb::StreamInfoRequest, Read, stream)),
         "Read" => stream(field!(pb::StreamReadRequest, Read, stream)).lasting(FollowsMessages),
         // The service filters the list.

@@ -190,3 +190,35 @@ async fn publish_in_a_transaction_names_its_partition() {
     let step = call(&cluster, "kv/transact", &request)["txn"]["results"][0]["publish"].take();
     assert_eq!(step["messages"][0]["partition"], alone["messages"][0]["partition"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_job_is_listed_with_its_reason_and_cancelled_once() {
+    let cluster = Cluster::start(1, &[]).await;
+    call(&cluster, "streams/create", &json!({ "stream": "s", "options": { "work": true } }));
+    let publish = json!({ "stream": "s", "message": {}, "due_at_ms": 1 });
+    assert_eq!(call(&cluster, "streams/publish_job", &publish)["job"], "1");
+    let mut fetch = json!({ "join": { "stream": "s", "consumer": "c", "ttl_ms": 600_000 } });
+    let token = loop {
+        let response = call(&cluster, "streams/fetch", &fetch);
+        fetch["worker"] = response["worker"].clone();
+        if let Some(delivery) = response["deliveries"].get(0) {
+            break delivery["token"].clone();
+        }
+    };
+    let nak = json!({
+        "stream": "s", "consumer": "c", "offset": 1, "token": token,
+        "pause_ms": 600_000, "reason": "<b>",
+    });
+    call(&cluster, "streams/nak", &nak);
+    let mut list = json!({ "stream": "s", "consumer": "c", "state": "retrying" });
+    assert_eq!(call(&cluster, "streams/list_jobs", &list)["jobs"][0]["last_error"], "<b>");
+    list["state"] = json!("failed");
+    assert_eq!(refusal(&cluster, "streams/list_jobs", &list)["code"], "invalid_argument");
+
+    let change =
+        |at: u64| json!({ "stream": "s", "job": "1", "id": { "client": 1, "sequence": at } });
+    for (sequence, outcome) in [(1, "done"), (1, "done"), (2, "gone")] {
+        assert_eq!(call(&cluster, "streams/cancel_job", &change(sequence))["outcome"], outcome);
+    }
+    assert_eq!(refusal(&cluster, "streams/run_job_now", &change(2))["cause"], "id_reused");
+}

@@ -158,6 +158,8 @@ async fn missing_consumer_or_schedule_is_told_from_a_missing_stream() {
             ("streams/resume", "consumer", "consumer"),
             ("streams/delete_consumer", "consumer", "consumer"),
             ("streams/delete_schedule", "name", "schedule"),
+            ("streams/pause_schedule", "name", "schedule"),
+            ("streams/run_schedule", "name", "schedule"),
         ] {
             let missing = format!("{stream} has no {kind} page");
             for (stream, cause) in [(&stream, Value::Null), (&missing, json!("stream_not_found"))] {

@@ -98,6 +98,11 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
             ("id", Kind::Message(id)) if kind.name() == "TransactRequest" => {
                 Value::Message(sample_message(&id))
             }
+            ("job", Kind::String) if kind.name().starts_with("Stream") => Value::String("1".into()),
+            ("state", Kind::String) => Value::String("waiting".into()),
+            ("message", Kind::Message(inner)) if kind.name() == "StreamPublishJobRequest" => {
+                Value::Message(sample_message(&inner))
+            }
             ("limit", Kind::Uint32) => Value::U32(1),
             ("versions_of", Kind::Bytes) => Value::Bytes("k".into()),
             ("rev", Kind::Int64) => Value::I64(2),
