@@ -51,7 +51,8 @@ export interface ConsumerControl {
 
 export interface ScheduleInfo {
   name: string;
-  /** The next three times. */
+  paused?: boolean;
+  /** The next three times; none while it is paused. */
   next: Date[];
   published: bigint;
   skipped: bigint;
@@ -94,7 +95,7 @@ export function consumerControl(control: wire.ConsumerControl): ConsumerControl 
 }
 
 /** @internal */
-export function scheduleInfo({ name, next, published, skipped, problem }: wire.ScheduleStatus): ScheduleInfo {
+export function scheduleInfo({ name, paused, next, published, skipped, problem }: wire.ScheduleStatus): ScheduleInfo {
   const times = next.map((time) => new Date(time));
-  return { name: name.toString(), next: times, published, skipped, problem: problem || undefined };
+  return { name: name.toString(), paused, next: times, published, skipped, problem: problem || undefined };
 }

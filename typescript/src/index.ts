@@ -21,6 +21,7 @@ export {
   TimeoutError,
   UnavailableError,
 } from "./errors.js";
+export type { JobOutcome, ListJobsOptions, PublishedJob, QueuedJob, QueuedJobState } from "./jobs.js";
 export type { Entry, Keyspace } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Election, HeldLock, Leader, Leadership, LockOptions } from "./lock.js";

@@ -12,7 +12,7 @@ import { ignore } from "./waiting.js";
 /** A stream knows an id for two minutes, so a later repeat could store the message twice. */
 const PUBLISH_MS_MAX = 100_000;
 
-type NewMessage = Fields<NewStreamMessage>;
+type NewMessage = Fields<NewStreamMessage> & { dueAtMs?: bigint };
 
 /** @internal Publishes each message once, and those of one key in order. */
 export class Publisher {
@@ -38,7 +38,8 @@ export class Publisher {
     const name = [message.key, message.subject].find((it) => it?.length);
     if (!name) return send(options);
     const key = [this.#name.keyspace, this.#name.stream, name];
-    if (this.#guards.length > 0) return this.#connection.inOrder({ key }, options, send);
+    if (this.#guards.length > 0 || message.dueAtMs !== undefined)
+      return this.#connection.inOrder({ key }, options, send);
     const turn = { key, kind: "publish", item: message, bytes: sizeOf(message) };
     return this.#connection.inBatch(turn, options, (all, limits) =>
       all.length === 1 ? [send(limits)] : this.#sendBatch(all, limits, options),
@@ -80,6 +81,9 @@ export class Publisher {
   }
 
   async #sendOne(message: NewMessage, options: CallOptions): Promise<PublishedMessage> {
+    const { dueAtMs } = message;
+    if (dueAtMs !== undefined)
+      return this.#transact({ publishAt: { stream: this.#name.stream, message, dueAtMs } }, options);
     const publish = { ...this.#name, messages: [message] };
     if (this.#guards.length > 0) return this.#transact({ publish }, options);
     const response = await this.#connection.write(Streams.publish, publish, this.#capped(options));

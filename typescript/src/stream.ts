@@ -1,11 +1,12 @@
 import { bytes, type Data, integer } from "./arguments.js";
-import type { CallOptions, Connection } from "./connection.js";
+import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import * as controls from "./controls.js";
 import { invalid } from "./errors.js";
 import type { Guard } from "./generated/atoll/v1/atoll.js";
+import * as jobs from "./jobs.js";
 import { Message, newMessage, PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv, type Method, Streams } from "./methods.js";
-import { CALL, checkOptions } from "./options.js";
+import { CALL, checkOptions, checkStrictly } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { Feed } from "./resource.js";
 import { type ConsumeOptions, Worker } from "./worker.js";
@@ -96,6 +97,71 @@ export class Stream {
     return this.#publisher.publish(newMessage(body, options), options);
   }
 
+  /** As `publish`, and returns the id of the job. */
+  async publishJob(body: Data, options: PublishOptions & CallOptions = {}): Promise<jobs.PublishedJob> {
+    checkStrictly(options, [...PUBLISH, ...CALL]);
+    return jobs.publishedJob(await this.publish(body, options));
+  }
+
+  /** As `publishJob`, for a job that is due at `time` by the cluster's clock. */
+  async publishJobAt(
+    body: Data,
+    time: Date,
+    options: Omit<PublishOptions, "delayMs"> & CallOptions = {},
+  ): Promise<jobs.PublishedJob> {
+    checkStrictly(options, [...PUBLISH, ...CALL]);
+    const message = { ...newMessage(body, options), dueAtMs: jobs.dueTime(time) };
+    return jobs.publishedJob(await this.#publisher.publish(message, options));
+  }
+
+  /** Returns a page, which may be empty although it has a `next`. */
+  async listJobs(
+    consumer: Data,
+    state: jobs.QueuedJobState,
+    options: jobs.ListJobsOptions = {},
+  ): Promise<{ jobs: jobs.QueuedJob[]; next: string | undefined }> {
+    checkStrictly(options, ["from", "limit", ...CALL]);
+    const from = bytes(options.from ?? "").toString();
+    const request = { ...this.name, consumer: bytes(consumer), state, from, limit: jobs.pageLimit(options.limit) };
+    const page = await this.#connection.read(Streams.listJobs, request, options);
+    return { jobs: page.jobs.map(jobs.queuedJob), next: page.next || undefined };
+  }
+
+  async countJobs(consumer: Data, options?: CallOptions): Promise<Record<jobs.QueuedJobState, bigint>> {
+    checkOptions(options);
+    const request = { ...this.name, consumer: bytes(consumer) };
+    const { inProgress, ...others } = await this.#connection.read(Streams.countJobs, request, options);
+    return { ...others, in_progress: inProgress };
+  }
+
+  /** Removes a job of a work stream, or a dead letter, unless a worker has it. */
+  async cancelJob(id: string, options?: CallOptions): Promise<jobs.JobOutcome> {
+    checkOptions(options);
+    await this.#checkGuards(options);
+    return jobs.jobOutcome(
+      await this.#connection.command(Streams.cancelJob, { ...this.name, job: bytes(id).toString() }, options),
+    );
+  }
+
+  /** Ends the delay or the backoff of a job, or retries a dead letter. */
+  async runJobNow(id: string, options?: CallOptions): Promise<jobs.JobOutcome> {
+    checkOptions(options);
+    await this.#checkGuards(options);
+    return jobs.jobOutcome(
+      await this.#connection.command(Streams.runJobNow, { ...this.name, job: bytes(id).toString() }, options),
+    );
+  }
+
+  /** Cancels all jobs that no worker has, and returns their number. Dead letters stay. */
+  purgeJobs(options: CallOptions = {}): Promise<bigint> {
+    return this.#purge(Streams.purgeJobs, options);
+  }
+
+  /** Removes the dead letters of all consumers, and returns their number. */
+  purgeDeadJobs(options: CallOptions = {}): Promise<bigint> {
+    return this.#purge(Streams.purgeDeadJobs, options);
+  }
+
   async info(options?: CallOptions): Promise<StreamInfo> {
     checkOptions(options);
     const request = { ...this.name, countsOnly: true };
@@ -140,13 +206,62 @@ export class Stream {
     await this.#configure(Streams.deleteSchedule, { ...this.name, name: bytes(name) }, options);
   }
 
-  /** Returns the consumers that are paused or have limits, and the schedules. */
+  /** Setting the schedule again does not end the pause. */
+  async pauseSchedule(name: Data, options?: CallOptions): Promise<void> {
+    checkOptions(options);
+    await this.#configure(Streams.pauseSchedule, { ...this.name, name: bytes(name) }, options);
+  }
+
+  /** Continues from the present, without the occurrences of the pause. */
+  async resumeSchedule(name: Data, options?: CallOptions): Promise<void> {
+    checkOptions(options);
+    await this.#configure(Streams.resumeSchedule, { ...this.name, name: bytes(name) }, options);
+  }
+
+  /** Publishes a schedule's message now, even if it is paused. */
+  async runSchedule(name: Data, options?: CallOptions): Promise<jobs.PublishedJob> {
+    checkOptions(options);
+    await this.#checkGuards(options);
+    const request = { ...this.name, name: bytes(name) };
+    const { job, duplicate } = await this.#connection.command(Streams.runSchedule, request, options);
+    return { id: job, duplicate };
+  }
+
+  async schedule(name: Data, options?: CallOptions): Promise<controls.ScheduleInfo | undefined> {
+    checkOptions(options);
+    const { schedule } = await this.#connection.read(Streams.getSchedule, { ...this.name, name: bytes(name) }, options);
+    return schedule && controls.scheduleInfo(schedule);
+  }
+
+  /** Returns a page of up to `limit` schedules, by default 100. `after` is the `next` of the page before. */
+  async schedules(
+    options: { after?: Data; limit?: number } & CallOptions = {},
+  ): Promise<{ schedules: controls.ScheduleInfo[]; next: Buffer | undefined; total: bigint }> {
+    checkStrictly(options, ["after", "limit", ...CALL]);
+    const request = { ...this.name, after: bytes(options.after ?? ""), limit: jobs.pageLimit(options.limit) };
+    const { schedules, next, total } = await this.#connection.read(Streams.schedules, request, options);
+    return { schedules: schedules.map(controls.scheduleInfo), next: next.length > 0 ? next : undefined, total };
+  }
+
+  /** Returns the consumers that are paused or have limits, and the first schedules. */
   async controls(
     options?: CallOptions,
-  ): Promise<{ consumers: controls.ConsumerControl[]; schedules: controls.ScheduleInfo[] }> {
+  ): Promise<{
+    consumers: controls.ConsumerControl[];
+    schedules: controls.ScheduleInfo[];
+    hasMoreSchedules?: boolean;
+  }> {
     checkOptions(options);
-    const { consumers, schedules } = await this.#connection.read(Streams.controls, this.name, options);
-    return { consumers: consumers.map(controls.consumerControl), schedules: schedules.map(controls.scheduleInfo) };
+    const { consumers, schedules, hasMoreSchedules } = await this.#connection.read(
+      Streams.controls,
+      this.name,
+      options,
+    );
+    return {
+      consumers: consumers.map(controls.consumerControl),
+      schedules: schedules.map(controls.scheduleInfo),
+      hasMoreSchedules,
+    };
   }
 
   /** Reads the messages in order, without a consumer. */
@@ -162,14 +277,26 @@ export class Stream {
     return worker.after(worker.start(options));
   }
 
-  /** These requests have no field for guards, so the guards are checked just before them. */
-  async #configure<Q, R>(method: Method<Q, R>, request: Fields<Q>, options?: CallOptions): Promise<R> {
+  /** A purge that may have happened is not repeated, because that would remove later jobs too. */
+  async #purge(method: typeof Streams.purgeJobs, options: CallOptions): Promise<bigint> {
+    checkStrictly(options, CALL);
+    const attemptMs = this.#connection.timeoutOf(options);
+    const once: RepeatOptions = { ...options, attemptMs, endsAt: (error) => error.happened !== "no" };
+    return (await this.#configure(method, this.name, once)).jobs;
+  }
+
+  async #configure<Q, R>(method: Method<Q, R>, request: Fields<Q>, options?: RepeatOptions): Promise<R> {
+    await this.#checkGuards(options);
+    return this.#connection.write(method, request, options);
+  }
+
+  /** Most requests on streams have no field for guards, so the guards are checked just before them. */
+  async #checkGuards(options?: CallOptions): Promise<void> {
     if (this.guards.length > 0) {
       // A transaction needs a key. The result of the comparison does not matter.
       const parts = this.guards.map((it) => ({ keyspace: it.keyspace, guards: [it], compare: [{ key: it.lock }] }));
       await this.#connection.command(Kv.transact, { parts }, options);
     }
-    return this.#connection.write(method, request, options);
   }
 }
 

@@ -3,6 +3,7 @@
 // Reads go to the cluster at once, and each adds compares that hold while its result is unchanged.
 // Writes are buffered. The commit sends both in one `Kv.Transact`.
 
+import { randomUUID } from "node:crypto";
 import { setImmediate } from "node:timers/promises";
 
 import {
@@ -21,6 +22,8 @@ import {
 import type { CallOptions, Connection } from "./connection.js";
 import { AtollError, closed, hasCode, invalid, withOutcome } from "./errors.js";
 import * as wire from "./generated/atoll/v1/atoll.js";
+import { PublishedMessage } from "./generated/atoll/v1/streams.js";
+import { dueTime, publishedJob, reasonText } from "./jobs.js";
 import type { Keyspace } from "./keyspace.js";
 import { guardOf, type HeldLock } from "./lock.js";
 import { newMessage, PUBLISH, type PublishOptions } from "./message.js";
@@ -72,6 +75,8 @@ export class Transaction {
   readonly #guards = new Set<wire.Guard>();
   /** The reads in progress. */
   readonly #reading = new Set<Promise<unknown>>();
+  /** The results of the steps, after the commit. */
+  #results: Map<Fields<wire.TxnStep>, wire.TxnStepResult | undefined> | undefined;
   #readCount = 0;
   #hasEnded = false;
 
@@ -125,8 +130,38 @@ export class Transaction {
   publish(stream: Stream, body: Data, options: PublishOptions = {}): void {
     checkOptions(options, PUBLISH);
     const publish = { stream: stream.name.stream, messages: [newMessage(body, options)] };
-    this.#part(stream.name.keyspace).messages.push({ publish });
-    stream.guards.forEach((guard) => this.#guards.add(guard));
+    this.#addStep(stream, { publish });
+  }
+
+  /** Publishes a job that is due at `time`. Read its `jobId` after the commit. */
+  publishAt(
+    stream: Stream,
+    body: Data,
+    time: Date,
+    options: Omit<PublishOptions, "delayMs"> = {},
+  ): { readonly jobId: string } {
+    checkOptions(options, PUBLISH);
+    const message = newMessage(body, options);
+    // With an id, the result names the partition.
+    if (!message.id?.length) message.id = bytes(randomUUID());
+    const result = this.#addStep(stream, {
+      publishAt: { stream: stream.name.stream, message, dueAtMs: dueTime(time) },
+    });
+    return {
+      get jobId() {
+        return publishedJob(PublishedMessage.create(result().publish?.messages[0])).id;
+      },
+    };
+  }
+
+  /** The transaction also commits if the cancel comes too late. Read `isCancelled` after the commit. */
+  cancelJob(stream: Stream, id: string): { readonly isCancelled: boolean } {
+    const result = this.#addStep(stream, { cancel: { stream: stream.name.stream, job: bytes(id).toString() } });
+    return {
+      get isCancelled() {
+        return Boolean(result().delete?.deleted);
+      },
+    };
   }
 
   /** If the worker has lost the message, the transaction fails with the cause "message_lost". */
@@ -138,9 +173,10 @@ export class Transaction {
   }
 
   nak(delivery: Delivery, options: NakOptions = {}): void {
-    checkOptions(options, ["delayMs"]);
+    checkOptions(options, ["delayMs", "reason"]);
     const { keyspace, ...receipt } = delivery.receipt;
-    this.#part(keyspace).messages.push({ nak: { delivery: receipt, pauseMs: integer("delayMs", options.delayMs) } });
+    const nak = { delivery: receipt, pauseMs: integer("delayMs", options.delayMs), reason: reasonText(options.reason) };
+    this.#part(keyspace).messages.push({ nak });
     this.deliveries.add(delivery);
   }
 
@@ -169,11 +205,28 @@ export class Transaction {
     const parts = used.map((part, index) => (index === 0 ? { ...part, guards } : part));
     try {
       const response = await this.#connection.command(Kv.transact, { parts, priority }, this.#options);
+      if (response.txn?.succeeded && writes) {
+        const { results } = response.txn;
+        this.#results = new Map(used.flatMap((part) => part.then).map((step, index) => [step, results[index]]));
+      }
       return { succeeded: response.txn?.succeeded ?? false, priority: response.priority || priority };
     } catch (error) {
       if (hasCode(error, "conflict") && error.happened === "no") return { succeeded: false, priority };
       throw writes ? error : withOutcome(error, "no");
     }
+  }
+
+  /** Returns a function that gives the step's result. */
+  #addStep(stream: Stream, step: Fields<wire.TxnStep>): () => wire.TxnStepResult {
+    this.#part(stream.name.keyspace).messages.push(step);
+    stream.guards.forEach((guard) => this.#guards.add(guard));
+    return () => {
+      if (!this.#results) throw invalid("a step has a result only after its transaction has committed");
+      const result = this.#results.get(step);
+      if (result) return result;
+      const message = "the transaction has committed, but the response with its results was lost";
+      throw AtollError.from({ code: "indeterminate", message, happened: "yes" });
+    };
   }
 
   async #get(keyspace: Keyspace | string, key: Buffer, part: Part): Promise<Buffer | undefined> {
@@ -273,7 +326,7 @@ export async function runTransaction<T>(
   } catch (error) {
     // Of several messages, it is not known which one is lost.
     const isLost = error instanceof AtollError && error.cause === "message_lost" && deliveries.size === 1;
-    deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater()));
+    deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater(error)));
     throw error;
   }
 }

@@ -41,6 +41,8 @@ export interface ConsumeOptions extends CallOptions {
 export interface NakOptions {
   /** The message comes again after this time. By default 1,000, doubled with each failure. */
   delayMs?: number;
+  /** A text or an exception. Its first 1,024 bytes become the job's last error. */
+  reason?: unknown;
 }
 
 type Join = Fields<StreamJoin> & StreamName & { consumer: Buffer; ttlMs: number };
@@ -113,7 +115,9 @@ export class Worker extends Feed<Delivery> {
   override async return(): Promise<IteratorResult<Delivery, undefined>> {
     await this.#last?.settling;
     if (this.#last && this.#inProgress.has(this.#last) && !this.stopped.aborted) {
-      await this.#last.nak().catch(ignore);
+      // JavaScript does not pass the exception of a loop to its iterator.
+      const reason = this.#last.lastError ?? "the worker's loop ended before ack or nak";
+      await this.#last.nak({ reason }).catch(ignore);
     }
     await this.#draining?.catch(ignore);
     return super.return();
@@ -202,6 +206,8 @@ export class Delivery extends Message {
   readonly receipt: StreamName & { consumer: Buffer; offset: bigint; token: bigint };
   /** @internal They apply to an ack. A former holder may still return the message. */
   readonly guards: Guard[];
+  /** @internal Why the last call with an ack or nak has failed. */
+  lastError: unknown;
   readonly #worker: Worker;
   readonly #holdTimer: NodeJS.Timeout | undefined;
   #nakTimer: NodeJS.Timeout | undefined;
@@ -226,8 +232,8 @@ export class Delivery extends Message {
 
   /** Counts a failure. The message comes again, or becomes a dead letter. */
   async nak(options: NakOptions & CallOptions = {}): Promise<void> {
-    checkOptions(options, ["delayMs", ...CALL]);
-    return this.#settle((tx) => tx.nak(this, { delayMs: options.delayMs }), options);
+    checkOptions(options, ["delayMs", "reason", ...CALL]);
+    return this.#settle((tx) => tx.nak(this, { delayMs: options.delayMs, reason: options.reason }), options);
   }
 
   /** @internal The worker no longer has the message. */
@@ -241,8 +247,9 @@ export class Delivery extends Message {
    * @internal A call with an ack or nak has failed. Unless the program repeats it within the TTL,
    * the message is failed, so that it does not occupy the worker for good.
    */
-  failLater(): void {
-    const options = { timeoutMs: Infinity, signal: this.#worker.stopped };
+  failLater(reason: unknown): void {
+    this.lastError = reason;
+    const options = { reason, timeoutMs: Infinity, signal: this.#worker.stopped };
     const fail = () => void this.nak(options).catch(() => this.end());
     clearTimeout(this.#nakTimer);
     this.#nakTimer = startTimer(this.#worker.join.ttlMs, fail)?.unref();

@@ -4,8 +4,9 @@ import { test } from "node:test";
 import { InvalidArgumentError, NotFoundError } from "atoll-client";
 
 import { Cluster, newName, next } from "./cluster.js";
+import { Proxy } from "./proxy.js";
 
-const { db } = await Cluster.shared(1);
+const { cluster, db } = await Cluster.shared(1);
 const keys = db.keyspace();
 
 test("an increment has bounds, and is a step of a transaction", async () => {
@@ -55,4 +56,67 @@ test("a schedule feeds a consumer that is limited, paused and resumed", async ()
   await assert.rejects(stream.pause("misspelled"), NotFoundError);
   await stream.deleteSchedule("tick");
   assert.deepEqual((await stream.controls()).schedules, []);
+});
+
+for (const partitions of [undefined, 2]) {
+  test(`jobs are listed, cancelled, retried and purged, with ${partitions ?? 0} partitions`, async () => {
+    const stream = keys.stream(newName());
+    await stream.create({ work: true, partitions });
+    const tomorrow = new Date(Date.now() + 86_400_000);
+    const first = await stream.publishJobAt("first", tomorrow);
+    const second = await db.transaction((tx) => tx.publishAt(stream, "second", tomorrow));
+    const page = await stream.listJobs("c", "delayed", { limit: 1 });
+    const rest = await stream.listJobs("c", "delayed", { from: page.next });
+    assert.deepEqual([...page.jobs, ...rest.jobs].map((it) => it.id).sort(), [first.id, second.jobId].sort());
+    for (const expected of [true, false]) {
+      assert.equal((await db.transaction((tx) => tx.cancelJob(stream, second.jobId))).isCancelled, expected);
+    }
+
+    await stream.runJobNow(first.id);
+    await using worker = await stream.consume("c", { tries: 1 });
+    const job = await next(worker);
+    assert.equal((await stream.cancelJob(first.id)).outcome, "in_progress");
+    await job.nak({ reason: new RangeError("no address") });
+    const [dead] = (await stream.listJobs("c", "dead")).jobs;
+    assert.equal(dead?.lastError, "RangeError: no address");
+    await stream.runJobNow(dead.id);
+    await assert.rejects(async () => {
+      for await (const again of worker) {
+        await db.transaction((tx) => {
+          tx.ack(again);
+          throw new Error("again");
+        });
+      }
+    });
+    assert.equal((await stream.listJobs("c", "dead")).jobs[0]?.lastError, "Error: again");
+    await stream.publishJob("third");
+    assert.deepEqual(await stream.countJobs("c"), {
+      waiting: 1n,
+      delayed: 0n,
+      in_progress: 0n,
+      retrying: 0n,
+      dead: 1n,
+    });
+    assert.deepEqual([await stream.purgeJobs(), await stream.purgeDeadJobs()], [1n, 1n]);
+  });
+}
+
+test("a paused schedule runs once, and its job is cancelled, although answers are lost", async () => {
+  using proxy = await Proxy.start(cluster.endpoints.join());
+  await using lossy = await cluster.connect({ endpoints: proxy.address });
+  const stream = lossy.keyspace().stream(newName());
+  await stream.create({ work: true, partitions: 2 });
+  for (const name of ["a", "b"]) await stream.setSchedule(name, "", { cron: "0 0 1 1 *" });
+  await stream.pauseSchedule("b");
+  const page = await stream.schedules({ limit: 1 });
+  assert.equal((await stream.schedules({ after: page.next })).schedules[0]?.paused, true);
+  const seen = new Set<string>();
+  proxy.drops = (method) => seen.size < seen.add(method).size;
+  const { id } = await stream.runSchedule("b");
+  assert.deepEqual(await stream.cancelJob(id), { outcome: "done", id });
+  assert.equal((await stream.info()).messages, 0n);
+  await assert.rejects(stream.purgeJobs(), { happened: "maybe" });
+  await stream.resumeSchedule("b");
+  assert.equal((await stream.schedule("b"))?.paused, false);
+  assert.equal(await stream.schedule("c"), undefined);
 });
