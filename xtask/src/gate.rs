@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    clients, dist, lint, long_tests, python, quick_tests, releases, scenarios, typescript,
+    clients, dist, lint, long_tests, proxies, python, quick_tests, releases, scenarios, typescript,
 };
 
 /// The name of a step, and the function that runs it in the workspace's root.
@@ -53,6 +53,8 @@ pub(crate) const UPGRADE_OLDER: Step =
     ("rolling upgrades from the older releases", releases::upgrade_from_older);
 pub(crate) const INSTALL_CLIENTS: Step = ("installation of applications", clients::install);
 pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test);
+pub(crate) const INSTALL_PROXIES: Step = ("installation of the proxies", proxies::install);
+pub(crate) const PROXIES: Step = ("clients behind nginx and HAProxy", proxies::test);
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const DEFAULT_BUILD: Step = ("a node with default features", python::test_default_build);
 pub(crate) const EXEMPTIONS: Step = ("exemptions of the simulator", long_tests::reach_exemptions);

@@ -13,6 +13,7 @@ mod lint;
 mod long_tests;
 mod modules;
 mod pgo;
+mod proxies;
 mod python;
 mod quick_tests;
 mod releases;
@@ -57,6 +58,7 @@ parts of `soak`:
   torture  real processes under load with kills, power loss, pauses and partitions:
            [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   clients  applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
+  proxies  clients behind nginx and HAProxy; unpacks Debian's packages, and needs Node 20
   spark    the Python package's data source in a local Spark cluster; needs Java 17
   exemptions
            checks that the simulator still needs each exemption of its checkers
@@ -120,6 +122,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "default-build" => &[BUILD_WHEEL, DEFAULT_BUILD],
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
         "clients" => &[INSTALL_CLIENTS, CLIENTS],
+        "proxies" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, INSTALL_PROXIES, PROXIES],
         "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
         "size" => &[BUILD_BENCHMARK, SIZE],
         "exemptions" => &[EXEMPTIONS],
