@@ -11,7 +11,7 @@ use serde_json::json;
 use super::exit::Problem;
 use super::input_lines::{InputLines, LineArgs, read_stdin};
 use super::message::{StreamName, header, millis, rfc3339};
-use super::output::Format;
+use super::output::{Format, note};
 
 #[derive(Args)]
 pub(super) struct PublishArgs {
@@ -93,6 +93,9 @@ impl PublishArgs {
         if let Some(partition) = partition {
             object["partition"] = json!(partition);
             text = format!("partition {partition}, {text}");
+        }
+        if duplicate && self.print_job {
+            note!("atoll: this id was published before, as job {job}, so no job was added");
         }
         self.at.data.format().print(object, if self.print_job { job } else { text })
     }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::jobs::commands::due_at;
 use super::messages::publish::{Encoded, check_messages};
-use super::table::{StreamTable, check_length, late};
+use super::table::{StreamTable, check_length, late, text};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -242,6 +242,17 @@ impl StreamTable {
             let note =
                 |stop: &Stop| *at = refused_message(stream, &messages, stop).map(|it| numbers[it]);
             let (appended, _) = self.prepare(stream, &messages, step).inspect_err(note)?;
+            let is_cancelled = |it: &Appended| jobs.contains(&(stream.clone(), it.offset));
+            if let Some(index) = appended.iter().position(is_cancelled) {
+                *at = Some(numbers[index]);
+                let text = format!(
+                    "the transaction cancels the job at offset {} of {} and publishes its message \
+                     id again, which would be left out as a duplicate: use a new id",
+                    appended[index].offset,
+                    text(stream)
+                );
+                return refuse(Code::InvalidArgument, text);
+            }
             offsets.insert(stream.clone(), appended.into_iter());
         }
         Ok(offsets)

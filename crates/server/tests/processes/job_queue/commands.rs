@@ -88,6 +88,9 @@ async fn jobs_are_published_for_a_time_paged_and_cancelled() {
         ("stream cancel q x", 2, "not the id of a job"),
         ("stream purge q", 2, "--yes"),
         ("stream purge q --yes", 0, "3 jobs removed"),
+        ("stream publish q a --id X --delay 1h --print-job", 0, "6\n"),
+        ("stream cancel q 6", 0, "job 6 is cancelled"),
+        ("stream publish q b --id X --print-job", 0, "published before, as job 6"),
     ] {
         expect(&cluster, &line.replace("DUE", &due), code, text).await;
     }

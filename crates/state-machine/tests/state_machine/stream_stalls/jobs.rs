@@ -180,3 +180,28 @@ fn delayed_jobs_without_a_worker_are_no_work_until_one_is_due() {
     assert_eq!(search(START + 1000, 0), (false, 2));
     assert_eq!(search(START + 1000, u64::MAX), (true, 2));
 }
+
+impl Shard {
+    fn transact_on_jobs(&mut self, steps: [StreamStep; 2]) -> Result<(), String> {
+        let txn = TxnOp { then: steps.map(TxnStep::Stream).into(), ..TxnOp::default() };
+        match self.entry(&[Op::Txn(txn)]).remove(0) {
+            Reply::Failed(failure) => Err(failure.to_string()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[test]
+fn rescheduled_job_needs_a_new_message_id() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    let message = |id: &'static str| NewMessage { id: Some(id.into()), ..NewMessage::default() };
+    let first = StreamOp::Publish { stream: JOBS, messages: vec![message("x")] };
+    shard.run(first.clone()).unwrap();
+    let cancel = || StreamStep::Cancel { stream: JOBS, job: job(1) };
+    let publish = |id| StreamStep::Publish { stream: JOBS, message: message(id) };
+    assert!(shard.transact_on_jobs([cancel(), publish("x")]).unwrap_err().contains("a new id"));
+    assert_eq!(shard.offsets_in(State::Waiting), [1]);
+    shard.transact_on_jobs([cancel(), publish("y")]).unwrap();
+    shard.run(first).unwrap();
+    assert_eq!(shard.offsets_in(State::Waiting), [2]);
+}
