@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use atoll_api::refusal::Refusal;
 use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
 use atoll_base::{Code, Feature, injected_bug};
+use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use super::consumer::State;
@@ -14,7 +15,7 @@ use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
 use crate::stream::jetstream::pull_state::PullState;
-use crate::stream::jetstream::subjects::Lookup;
+use crate::stream::jetstream::subjects::{Found, Lookup};
 use crate::stream::messages::clean::remove_messages;
 use crate::stream::messages::publish::{AddedBySubject, Encoded, check_space};
 use crate::stream::records::stored::{decode, next_message, read_message};
@@ -113,7 +114,7 @@ impl StreamTable {
         let mut appended = Vec::new();
         for record in records {
             let offset = self.append(name, record, step)?;
-            self.live_mut(name)?.added.redriven_end = offset + 1;
+            self.live_mut(name)?.note_redriven(name, offset, step)?;
             appended.push(Appended { offset, duplicate: false });
         }
         self.deliver_all(name, step)?;
@@ -136,7 +137,7 @@ impl StreamTable {
         AddedBySubject::default().add(stream, &message.subject, Lookup::of(name, step))?;
         Evicted::default().make_room(name, stream, more, step)?;
         let offset = self.append(name, record, step)?;
-        self.live_mut(name)?.added.redriven_end = offset + 1;
+        self.live_mut(name)?.note_redriven(name, offset, step)?;
         Ok(offset)
     }
 
@@ -179,7 +180,7 @@ impl StreamTable {
                     found.settle_open(&name, offset, step)?;
                     match is_pull {
                         true => stream.release(&name, offset, step)?,
-                        false => stream.remove_if_settled(&name, offset, step)?,
+                        false => stream.remove_if_finished(&name, &consumer, offset, step)?,
                     }
                 }
                 self.removable.insert(name.clone());
@@ -214,6 +215,71 @@ impl StreamTable {
             let offset = *spent.or(surplus.map(|(_, offset)| offset))?;
             Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
         })
+    }
+}
+
+impl StreamState {
+    /// Records a redriven message. Other consumers that have reached it pass it, even without workers.
+    fn note_redriven(
+        &mut self,
+        name: &Bytes,
+        offset: u64,
+        step: &Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        self.added.redriven_end = offset + 1;
+        let Some((target, _)) = self.read_redriven(name, offset, step)? else { return Ok(()) };
+        for (consumer, found) in &mut self.consumers {
+            if *consumer != target && found.pull.is_none() && found.cursor == offset {
+                found.cursor += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`Self::remove_if_settled`], after `consumer` has settled the message. One that was redriven
+    /// for it does not wait for the others, which would get it if `consumer` were deleted.
+    pub(crate) fn remove_if_finished(
+        &mut self,
+        name: &Bytes,
+        consumer: &Bytes,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        if self.removes_settled(step)
+            && self.consumers.values().any(|it| it.cursor <= offset)
+            && let Some((target, found)) = self.read_redriven(name, offset, step)?
+            && target == *consumer
+        {
+            // Another consumer may have opened it while none had the target's name.
+            for other in self.consumers.values().filter(|it| it.cursor > offset) {
+                if !other.is_settled(Lookup::of(name, step), offset)? {
+                    return Ok(());
+                }
+            }
+            self.remove(name, found, step)?;
+            return Ok(());
+        }
+        self.remove_if_settled(name, offset, step)
+    }
+
+    /// The consumer for which a message was redriven, if it exists, and the message. Since format 6.
+    fn read_redriven(
+        &self,
+        name: &Bytes,
+        offset: u64,
+        step: &Step<'_, '_>,
+    ) -> Result<Option<(Bytes, Found)>, MachineError> {
+        if offset >= self.added.redriven_end || !step.counters.rules.has(Feature::QueuedJobs) {
+            return Ok(None);
+        }
+        let next = next_message(step.scope, &*step.overlay, name, offset)?;
+        let Some((_, stored)) = next.filter(|(at, it)| *at == offset && !is_placeholder(it)) else {
+            return Ok(None);
+        };
+        step.charge(PAIR_BYTES + stored.len() as u64);
+        let (Message { subject, headers, .. }, _) = decode(step.scope, offset, stored.clone())?;
+        let target = redriven_for(&headers).filter(|it| self.consumers.contains_key(*it));
+        Ok(target.map(|it| (it.clone(), Found { offset, subject, stored })))
     }
 }
 

@@ -279,7 +279,7 @@ impl StreamTable {
             step.effects.push(Effect::Stream(over));
         }
         let stream = self.live_mut(&delivery.stream)?;
-        stream.remove_if_settled(&delivery.stream, delivery.offset, step)?;
+        stream.remove_if_finished(&delivery.stream, &delivery.consumer, delivery.offset, step)?;
         self.handled += 1;
         self.removable.insert(delivery.stream.clone());
         Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)

@@ -205,3 +205,32 @@ fn rescheduled_job_needs_a_new_message_id() {
     shard.run(first).unwrap();
     assert_eq!(shard.offsets_in(State::Waiting), [2]);
 }
+
+#[test]
+fn finished_retry_goes_to_nobody_after_its_consumer_is_deleted() {
+    for (retention, behind) in [(Retention::Work, 0), (Retention::Work, 1), (Retention::Limits, 0)]
+    {
+        let mut shard = Shard::of_format_6(retention);
+        let leave = |name: &'static str| StreamOp::Leave {
+            stream: JOBS,
+            consumer: name.into(),
+            worker: WORKER,
+        };
+        shard.join("a", 9);
+        shard.join("b", 9);
+        shard.publish("", 0, 1).unwrap();
+        shard.settle_all("a", StreamOp::Ack);
+        shard.run(leave("a")).unwrap();
+        shard.settle_all("b", nak);
+        for _ in 0..behind {
+            shard.publish("", 0, 1).unwrap();
+        }
+        shard.redrive(9).unwrap();
+        shard.settle_all("b", StreamOp::Ack);
+        assert_eq!(shard.status().info.consumers[0].waiting, behind);
+        shard.run(leave("b")).unwrap();
+        shard.run(StreamOp::DeleteConsumer { stream: JOBS, consumer: "b".into() }).unwrap();
+        shard.join("a", 9);
+        assert_eq!(shard.held("a"), Vec::from_iter(2..2 + behind));
+    }
+}
