@@ -2,7 +2,7 @@
 //! from its cursor on, or of the dead letters.
 
 use atoll_api::queue_op::{FoundJobs, JobsQuery, SelectJobs};
-use atoll_api::queued_job::{JOBS_PER_PAGE_MAX, QueuedJob, QueuedJobState as JobState};
+use atoll_api::queued_job::{JOBS_PER_PAGE_MAX, QueuedJob, QueuedJobState as JobState, cut_error};
 use atoll_api::{Message, Retention, dead_letters_of};
 use atoll_base::{Code, Failure};
 use atoll_storage::{Direction, Engine};
@@ -23,6 +23,8 @@ use crate::stream::table::{no_consumer, text};
 
 /// A query ends after reading this many bytes of messages.
 const READ_BYTES_MAX: u64 = 1 << 20;
+/// Precedes the last error of a job that has yet to become a dead letter.
+const SPENT: &str = "no tries are left, and the job waits for room in the dead-letter stream";
 
 /// One query.
 struct Listing<'a> {
@@ -113,6 +115,10 @@ impl Listing<'_> {
             let mut job = QueuedJob::new(state, message_at(self.lookup, open.offset)?);
             job.failures = open.failures;
             job.last_error = open.error;
+            if self.consumer.spent().contains(&open.offset) {
+                let error = job.last_error.map(|it| format!(": {it}")).unwrap_or_default();
+                job.last_error = Some(cut_error(&format!("{SPENT}{error}")).to_owned());
+            }
             job.due_at_ms = open.due.map(|due| due.0);
             job.worker = self.consumer.holder(open.offset).map(|worker| worker.lease);
             found.jobs.push(job);

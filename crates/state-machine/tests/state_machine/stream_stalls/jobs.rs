@@ -234,3 +234,18 @@ fn finished_retry_goes_to_nobody_after_its_consumer_is_deleted() {
         assert_eq!(shard.held("a"), Vec::from_iter(2..2 + behind));
     }
 }
+
+#[test]
+fn job_says_that_it_waits_for_room_among_the_dead_letters() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.update(|update| update.max_bytes = Some(2000)).unwrap();
+    shard.join("a", 9);
+    shard.publish("", 0, 3).unwrap();
+    shard.settle_all("a", |delivery| StreamOp::Fail {
+        delivery,
+        pause_ms: None,
+        reason: "x".repeat(1000),
+    });
+    let error = shard.jobs(State::Retrying).remove(0).last_error.unwrap();
+    assert!(error.contains("room in the dead-letter stream: x"), "{error}");
+}
