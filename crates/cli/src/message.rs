@@ -187,7 +187,7 @@ pub(super) fn print(
         object["delay_ms"] = json!(message.delay_ms);
     }
     put_content(&mut object, message, encoding);
-    if stdout_is_terminal() { printer.line(inert_json(&object)) } else { printer.line(object) }
+    printer.line(inert_json(&object))
 }
 
 /// Adds the body, subject, key and headers of a message to a JSON object.

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::sync::LazyLock;
 
 use atoll_client::KeyValue;
-use atoll_text::print::inert;
+use atoll_text::print::{controls_display, inert};
 pub use atoll_text::print::{write_note, write_shown};
 pub use atoll_text::{note, show};
 use clap::ValueEnum;
@@ -56,7 +56,7 @@ pub(crate) fn printable(text: &str) -> String {
 pub(crate) fn inert_json(object: &Value) -> String {
     let mut shown = String::new();
     for c in object.to_string().chars() {
-        match c.is_control() {
+        match controls_display(c) {
             true => shown += &format!("\\u{:04x}", u32::from(c)),
             false => shown.push(c),
         }

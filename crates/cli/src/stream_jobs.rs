@@ -174,7 +174,7 @@ fn show(jobs: &[QueuedJob], encoding: Encoding) -> Result<(), Problem> {
             job.failures.to_string(),
             due.unwrap_or_default(),
             worker,
-            body,
+            inert(&body),
         ]);
     }
     print_line(rows)?;

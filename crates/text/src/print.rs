@@ -33,12 +33,18 @@ pub fn write_note(text: std::fmt::Arguments<'_>) {
 pub fn inert(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        match c.is_control() && !matches!(c, '\n' | '\t') {
-            true => shown += &crate::escaped(c.encode_utf8(&mut [0; 4]).as_bytes()),
+        match controls_display(c) && !matches!(c, '\n' | '\t') {
+            true => shown += &c.encode_utf8(&mut [0; 4]).as_bytes().escape_ascii().to_string(),
             false => shown.push(c),
         }
     }
     shown
+}
+
+/// Whether it is a control character, or one that reorders the text after it.
+#[must_use]
+pub fn controls_display(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ async fn failed_job_shows_the_end_of_stderr_and_is_retried() {
         ("jobs q --state dead", 0, "job dead:1 failed: exit code 3: "),
         ("jobs q c --state dead", 0, r"no \x1b[2J\xc2\x9b address"),
         ("jobs q --state dead -o json", 0, r"no \u001b[2J\u009b address"),
+        ("read q.dead -o json", 0, r"\u009b address"),
         ("retry q dead:1", 0, "job 2 is due now"),
         ("retry q dead:1", 3, "too late"),
         ("consume q --as c -n 1 -- false", 0, ""),
@@ -91,6 +92,9 @@ async fn jobs_are_published_for_a_time_paged_and_cancelled() {
         ("stream publish q a --id X --delay 1h --print-job", 0, "6\n"),
         ("stream cancel q 6", 0, "job 6 is cancelled"),
         ("stream publish q b --id X --print-job", 0, "published before, as job 6"),
+        ("stream publish q a\u{202e}b", 0, "offset 7"),
+        ("stream jobs q --state waiting", 0, r"a\xe2\x80\xaeb"),
+        ("stream jobs q --state waiting -o json", 0, r"a\u202eb"),
     ] {
         expect(&cluster, &line.replace("DUE", &due), code, text).await;
     }
