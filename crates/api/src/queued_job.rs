@@ -111,6 +111,7 @@ impl QueuedJobId {
             return Ok(Self { partition: None, ..self });
         }
         let stream = stream.escape_ascii();
+        let count = if count == 0 { "no".to_owned() } else { count.to_string() };
         let text = format!("job {self} is not of stream {stream}, which has {count} partitions");
         Err(Failure::new(Code::NotFound, text))
     }

@@ -158,8 +158,9 @@ pub(super) fn header(text: &str) -> Result<Header, Problem> {
 
 pub(crate) fn rfc3339(text: &str) -> Result<SystemTime, String> {
     let time = OffsetDateTime::parse(text, &Rfc3339);
-    time.map(Into::into)
-        .map_err(|error| format!("{error}; expected a time like 2030-01-31T09:00:00Z"))
+    time.map(Into::into).map_err(|error| {
+        format!("{error}; expected a time like {}", atoll_client::rfc3339(SystemTime::now()))
+    })
 }
 
 /// Prints one message: only the body in table format, all fields in JSON. A terminal gets

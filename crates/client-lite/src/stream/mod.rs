@@ -453,7 +453,7 @@ fn check_message(message: &NewMessage) -> Result<(), Failure> {
     }
     message.check_key()?;
     if delay > DELAY_MS_MAX {
-        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
+        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX} (365 days)");
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     Ok(())

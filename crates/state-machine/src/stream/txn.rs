@@ -222,7 +222,11 @@ impl StreamTable {
                 StreamStep::Cancel { stream, job } => {
                     self.check_cancel(stream, *job, step)?;
                     if !jobs.insert((stream_of_job(stream, *job), job.offset)) {
-                        let text = format!("the transaction cancels job {job} twice");
+                        let text = format!(
+                            "the transaction cancels the job at offset {} of {} twice",
+                            job.offset,
+                            text(&stream_of_job(stream, *job))
+                        );
                         return refuse(Code::InvalidArgument, text);
                     }
                 }

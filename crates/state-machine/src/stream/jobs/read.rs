@@ -56,6 +56,10 @@ impl StateMachine {
         let is_awaited = stream.consumers.is_empty() && stream.options.retention == Retention::Work;
         let consumer =
             stream.consumers.get(&query.consumer).or(is_awaited.then_some(&first_consumer));
+        if consumer.is_none() && query.consumer.is_empty() {
+            let text = format!("the consumer is missing: name one of stream {}", text(name));
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
         let consumer = consumer.ok_or_else(|| no_consumer(name, &query.consumer))?;
         if consumer.pull.is_some() {
             let (consumer, name) = (text(&query.consumer), text(name));

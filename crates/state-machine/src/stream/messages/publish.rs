@@ -227,7 +227,7 @@ pub(crate) fn check_messages<'m>(
         return refuse(Code::InvalidArgument, text);
     }
     if let Some(delay) = messages.clone().map(|it| it.delay_ms).find(|ms| *ms > DELAY_MS_MAX) {
-        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
+        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX} (365 days)");
         return refuse(Code::InvalidArgument, text);
     }
     let what = if count == 1 { "message" } else { "publish" };

@@ -249,3 +249,26 @@ fn job_says_that_it_waits_for_room_among_the_dead_letters() {
     let error = shard.jobs(State::Retrying).remove(0).last_error.unwrap();
     assert!(error.contains("room in the dead-letter stream: x"), "{error}");
 }
+
+#[test]
+fn refusals_of_job_calls_name_their_causes() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join("a", 1);
+    shard.publish("", DAY, 1).unwrap();
+    let cancel = |job| StreamStep::Cancel { stream: JOBS, job };
+    let due = Timestamp(START + 400 * DAY);
+    for (step, cause) in [
+        (cancel(job(1)), "at offset 1 of jobs twice"),
+        (cancel(job(2)), "never had job 2"),
+        (cancel(QueuedJobId::new(Some(3), 1)), "has no partitions"),
+        (StreamStep::PublishAt { stream: JOBS, message: NewMessage::default(), due }, "365 days"),
+    ] {
+        let text = shard.transact_on_jobs([cancel(job(1)), step]).unwrap_err();
+        assert!(text.contains(cause), "{text}");
+    }
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let query = JobsQuery { consumer: Bytes::new(), from: 0, select: SelectJobs::Count };
+    let now = Now { earliest: due, latest: due };
+    let failure = state_machine.queued_jobs(engine, &JOBS, &query, now, &mut 0).unwrap_err();
+    assert!(failure.message.contains("the consumer is missing"));
+}
