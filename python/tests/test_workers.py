@@ -151,3 +151,4 @@ def test_drain_finishes_one_message_and_returns_the_others(jobs):
     assert job.body == b"1"
     with pytest.raises(atoll.Timeout, match="in progress"):
         worker.drain(0)
+    assert [(it.workers, it.held, it.failures) for it in jobs.info().consumers] == [(0, 0, 0)]

@@ -105,7 +105,8 @@ export class Worker extends Feed<Delivery> {
       if (!(await within(idle, timeoutMs, options.signal)))
         throw timedOut(`the worker still had messages in progress after ${timeoutMs} ms`);
     } catch (error) {
-      this.close().catch(ignore);
+      // The program may exit next, which would fail the messages that have not gone back.
+      await this.close().catch(ignore);
       if (!hasCode(error, "closed")) throw error;
     }
     await this.close();
