@@ -1,8 +1,8 @@
 //! Everything that Python iterates over.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use atoll_client::{
     Bytes, Consumer, Event, EventKind, Failure, MessageReader, Observation, Received, Scan,
@@ -28,6 +28,10 @@ struct Shared {
     is_closed: watch::Sender<bool>,
     has_crashed: AtomicBool,
     is_draining: watch::Sender<bool>,
+    /// When the loop of a draining worker stops waiting for its messages.
+    drain_deadline: OnceLock<Instant>,
+    /// Whether a task is returning the messages of a closed worker.
+    is_leaving: watch::Sender<bool>,
     /// Only a worker has it.
     work: Option<WorkInProgress>,
 }
@@ -51,8 +55,16 @@ impl Cursor {
             _ => None,
         };
         let source = Mutex::new(Some(Box::new(source)));
-        let (is_closed, has_crashed, is_draining) = Default::default();
-        Self(owner.with(Arc::new(Shared { source, is_closed, has_crashed, is_draining, work })))
+        let (is_closed, has_crashed, is_draining, drain_deadline, is_leaving) = Default::default();
+        Self(owner.with(Arc::new(Shared {
+            source,
+            is_closed,
+            has_crashed,
+            is_draining,
+            drain_deadline,
+            is_leaving,
+            work,
+        })))
     }
 }
 
@@ -78,7 +90,8 @@ impl Cursor {
                     item = next => Some(item),
                 };
                 if item.is_none() {
-                    let _ = shared.work_finished(None).await;
+                    let left = |it: &Instant| Seconds(it.saturating_duration_since(Instant::now()));
+                    let _ = shared.work_finished(shared.drain_deadline.get().map(left)).await;
                 }
                 item
             };
@@ -102,14 +115,26 @@ impl Cursor {
         })
     }
 
-    /// Hands out no more messages. `next` closes the worker once the program has none.
-    fn begin_drain(&self) -> PyResult<()> {
+    /// Hands out no more messages. `next` closes the worker once the program has none, or after `timeout`.
+    fn begin_drain(&self, timeout: Option<Seconds>) -> PyResult<()> {
+        if let Some(deadline) = timeout.and_then(|it| Instant::now().checked_add(it.0)) {
+            let _ = self.0.get()?.drain_deadline.set(deadline);
+        }
         self.0.get()?.is_draining.send_replace(true);
         Ok(())
     }
 
     fn work_finished(&self, timeout: Option<Seconds>) -> PyResult<Call> {
-        self.0.call(|shared| async move { shared.work_finished(timeout).await })
+        self.0.call(|shared| async move {
+            let finished = shared.work_finished(timeout).await;
+            // `close` needs the source from its reader, which can't run during a signal handler.
+            // Waiting in the lock's queue would keep that reader from closing the worker.
+            let until = Instant::now() + Duration::from_secs(1);
+            while shared.source.try_lock().is_err() && Instant::now() < until {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            finished
+        })
     }
 
     /// With `has_crashed`, the messages that a worker has handed out fail.
@@ -144,14 +169,27 @@ impl Shared {
     /// the reader is further up the same stack.
     async fn close(&self) -> Result<(), Failure> {
         self.is_closed.send_replace(true);
-        let source = self.source.try_lock().ok().and_then(|mut source| source.take());
-        match source.map(|source| *source) {
-            Some(Source::Consumer(consumer, _)) if self.has_crashed.load(Ordering::Relaxed) => {
-                consumer.close_after_crash(Vec::new()).await
-            }
-            Some(Source::Consumer(consumer, _)) => consumer.close().await,
-            _ => Ok(()),
-        }
+        let source = self.source.try_lock().ok().and_then(|mut source| {
+            let is_worker = matches!(source.as_deref(), Some(Source::Consumer(..)));
+            self.is_leaving.send_modify(|it| *it |= is_worker);
+            source.take()
+        });
+        let Some(Source::Consumer(consumer, _)) = source.map(|source| *source) else {
+            let _ = self.is_leaving.subscribe().wait_for(|it| !*it).await;
+            return Ok(());
+        };
+        let has_crashed = self.has_crashed.load(Ordering::Relaxed);
+        let is_leaving = self.is_leaving.clone();
+        // A task goes on while this call is cancelled, or interrupted by a handler that waits for it.
+        let task = tokio::spawn(async move {
+            let left = match has_crashed {
+                true => consumer.close_after_crash(Vec::new()).await,
+                false => consumer.close().await,
+            };
+            is_leaving.send_replace(false);
+            left
+        });
+        task.await.unwrap_or(Ok(()))
     }
 
     /// A watch's position advances without events too. An old one may be compacted.

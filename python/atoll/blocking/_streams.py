@@ -401,12 +401,12 @@ class Worker(Feed[Delivery]):
         After `timeout` it closes the worker too, and raises Timeout.
         """
         finished = self._cursor.work_finished(timeout)
-        self.begin_drain()
+        self.begin_drain(None)
         try:
             run(finished)
         finally:
             self.close()
 
-    def begin_drain(self) -> None:
+    def begin_drain(self, timeout: Seconds | None = 30) -> None:
         """As `drain`, but returns at once, so a signal handler may call it. The worker's loop waits, and then ends."""
-        self._cursor.begin_drain()
+        self._cursor.begin_drain(timeout)
