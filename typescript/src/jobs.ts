@@ -86,6 +86,11 @@ export function pageLimit(given: number | undefined): number {
 /** @internal A program can throw any value. */
 export function reasonText(reason: unknown): string {
   if (reason === undefined || reason === null) return "";
-  const text = typeof reason === "string" || reason instanceof Error ? String(reason) : inspect(reason);
+  const show = (it: unknown) => (typeof it === "string" || it instanceof Error ? String(it) : inspect(it));
+  let text = show(reason);
+  // The limit also ends a cycle of causes.
+  for (let it: unknown = reason; it instanceof Error && it.cause && text.length < REASON_LENGTH_MAX; it = it.cause) {
+    text += `; cause: ${show(it.cause)}`;
+  }
   return text.slice(0, REASON_LENGTH_MAX);
 }

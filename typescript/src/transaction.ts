@@ -42,6 +42,8 @@ const SCAN_BYTES_MAX = 64 << 20;
 const BACKOFF_MS_MAX = 20;
 
 type ScanLimits = Pick<ScanOptions, "limit" | "descending">;
+/** With `duplicate`, no job was added, and `jobId` names the original one. */
+type Publication = { readonly jobId: string; readonly duplicate: boolean };
 type Pair = { key: Buffer; value: Buffer };
 
 /** What a transaction has read and written in one keyspace. The maps use {@link textOf}. */
@@ -133,21 +135,30 @@ export class Transaction {
     this.#addStep(stream, { publish });
   }
 
-  /** Publishes a job that is due at `time`. Read its `jobId` after the commit. */
-  publishAt(
-    stream: Stream,
-    body: Data,
-    time: Date,
-    options: Omit<PublishOptions, "delayMs"> = {},
-  ): { readonly jobId: string } {
+  /** As `publish`. Read the result after the commit. */
+  publishJob(stream: Stream, body: Data, options: PublishOptions = {}): Publication {
+    return this.#addJob(stream, body, options);
+  }
+
+  /** Publishes a job that is due at `time`. Read the result after the commit. */
+  publishAt(stream: Stream, body: Data, time: Date, options: Omit<PublishOptions, "delayMs"> = {}): Publication {
+    return this.#addJob(stream, body, options, { dueAtMs: dueTime(time) });
+  }
+
+  #addJob(stream: Stream, body: Data, options: PublishOptions, due?: { dueAtMs: bigint | undefined }): Publication {
     checkOptions(options, PUBLISH);
     const message = newMessage(body, options);
     // With an id, the result names the partition.
     if (!message.id?.length) message.id = bytes(randomUUID());
-    const result = this.#addStep(stream, {
-      publishAt: { stream: stream.name.stream, message, dueAtMs: dueTime(time) },
-    });
+    const name = stream.name.stream;
+    const step = due
+      ? { publishAt: { stream: name, message, ...due } }
+      : { publish: { stream: name, messages: [message] } };
+    const result = this.#addStep(stream, step);
     return {
+      get duplicate() {
+        return Boolean(result().publish?.messages[0]?.duplicate);
+      },
       get jobId() {
         return publishedJob(PublishedMessage.create(result().publish?.messages[0])).id;
       },

@@ -76,9 +76,9 @@ for (const partitions of [undefined, 2]) {
     await using worker = await stream.consume("c", { tries: 1 });
     const job = await next(worker);
     assert.equal((await stream.cancelJob(first.id)).outcome, "in_progress");
-    await job.nak({ reason: new RangeError("no address") });
+    await job.nak({ reason: new RangeError("no address", { cause: new Error("no DNS") }) });
     const [dead] = (await stream.listJobs("c", "dead")).jobs;
-    assert.equal(dead?.lastError, "RangeError: no address");
+    assert.equal(dead?.lastError, "RangeError: no address; cause: Error: no DNS");
     await stream.runJobNow(dead.id);
     await assert.rejects(async () => {
       for await (const again of worker) {
@@ -89,7 +89,8 @@ for (const partitions of [undefined, 2]) {
       }
     });
     assert.equal((await stream.listJobs("c", "dead")).jobs[0]?.lastError, "Error: again");
-    await stream.publishJob("third");
+    assert.equal((await db.transaction((tx) => tx.publishJob(stream, "third", { id: "x" }))).duplicate, false);
+    assert.equal((await db.transaction((tx) => tx.publishAt(stream, "third", tomorrow, { id: "x" }))).duplicate, true);
     assert.deepEqual(await stream.countJobs("c"), {
       waiting: 1n,
       delayed: 0n,
