@@ -594,8 +594,9 @@ fn intents_dropped_without_asking_are_caught() {
 
 #[test]
 fn torn_views_of_the_past_are_caught() {
-    is_caught_by_transfers(InjectedBug::LateResolveMissed);
-    is_caught_by_transfers(InjectedBug::CommitBeforePrepare);
+    let options = Options { duration: Some(Duration::from_secs(4)), ..Options::new(51) };
+    is_caught_with(options.clone(), InjectedBug::LateResolveMissed, TXN_CHECKERS);
+    is_caught_with(options, InjectedBug::CommitBeforePrepare, TXN_CHECKERS);
 }
 
 #[test]

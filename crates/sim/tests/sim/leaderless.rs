@@ -62,7 +62,7 @@ mod injected {
 
     #[test]
     fn kept_incarnation_is_caught() {
-        is_caught(Bug::IncarnationKept, &["updates"], 666);
+        is_caught(Bug::IncarnationKept, &["updates"], 715);
     }
 
     #[test]
