@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, TxnStep};
-use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Retry, ShardId};
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
 use super::routing::has_unrouted_publish;
@@ -66,8 +66,11 @@ impl Inner {
         let (division, has_regions) = {
             let map = self.map.load();
             let find = |keyspace, key: &[u8]| map.find_strict(keyspace, key);
+            let with_locks =
+                terms.needs_held_locks && map.catalog.format().has(Feature::CrossShardTransactions);
             let division = match once {
                 Some((_, anchor)) => plan.divide_at(anchor, find),
+                None if with_locks => divide_with_locks(plan, find),
                 None => plan.divide(find),
             };
             (division, map.has_regions)
@@ -228,5 +231,23 @@ fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {
             Ok(Outcome::Done { shard, revision, succeeded, results })
         }
         other => Err(unexpected("a transaction", &other)),
+    }
+}
+
+/// As [`Plan::divide`], but the shards of the guards' locks always take part.
+fn divide_with_locks<'d>(
+    plan: &Plan,
+    find: impl Fn(KeyspaceId, &[u8]) -> Result<&'d Descriptor, Failure>,
+) -> Result<Division, Failure> {
+    let division = plan.divide(&find)?;
+    let key = match &division {
+        Division::One { key, .. } if !plan.guards.is_empty() => key,
+        _ => return Ok(division),
+    };
+    match plan.divide_at(key, find) {
+        Ok(Division::Several(parts)) if parts.len() == 1 => Ok(division),
+        // Released programs may do what only a transaction within one shard can.
+        Err(failure) if matches!(failure.code, Code::TooLarge | Code::Unsupported) => Ok(division),
+        divided => divided,
     }
 }

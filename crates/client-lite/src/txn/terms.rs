@@ -17,6 +17,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) needs_results: bool,
     /// Whether a node in another region may coordinate it.
     pub(crate) may_delegate: bool,
+    /// Whether the shards of the guards' locks take part, even if all keys are in one other shard.
+    pub(crate) needs_held_locks: bool,
     /// The user of a gateway.
     pub(crate) user: Option<&'a str>,
     /// The caller's id, and the key whose shard records its outcome.
@@ -36,6 +38,7 @@ impl Terms<'_> {
             selected: None,
             needs_results: true,
             may_delegate: true,
+            needs_held_locks: false,
             user: None,
             once: None,
             priority: None,

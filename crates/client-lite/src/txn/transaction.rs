@@ -128,7 +128,7 @@ impl Client {
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
         let chosen = ChosenPartitions::default();
         let partitions = publications.iter().any(Publication::is_awaited).then_some(&chosen);
-        let terms = Terms { partitions, ..terms };
+        let terms = Terms { partitions, needs_held_locks: true, ..terms };
         let attempt = self.commit_plan(&plan, terms).await?;
         if let Ok(results) = &attempt {
             settled.iter().for_each(|it| it.mark_settled());
@@ -393,8 +393,9 @@ impl Transaction {
         state.delivered_in.push(delivery.keyspace().clone());
     }
 
-    /// Makes the writes conditional on a lock, as
-    /// [`Keyspace::guarded_by`](crate::Keyspace::guarded_by) does.
+    /// Makes the writes conditional on a lock: they fail with `PreconditionFailed` unless it is
+    /// held at the commit. A transaction that only one shard can commit, such as a very large one,
+    /// is checked as by [`Keyspace::guarded_by`](crate::Keyspace::guarded_by).
     pub fn guarded_by(&self, guard: Guard) {
         let mut state = self.lock();
         if !state.guards.contains(&guard) {
