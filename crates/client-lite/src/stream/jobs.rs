@@ -51,7 +51,7 @@ impl Stream {
     }
 
     /// As [`Stream::publish_job`], for a job that is due at `time` by the cluster's clock, instead of
-    /// after its delay. With a past time it is due at once.
+    /// after a delay. With a past time it is due at once.
     ///
     /// ```no_run
     /// # use atoll_client_lite::{Failure, NewMessage, Stream};
@@ -66,13 +66,14 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// `InvalidArgument` if the time is over a year ahead, `PreconditionFailed` before cluster
-    /// format 6; otherwise as [`Stream::publish`].
+    /// `InvalidArgument` if the time is over a year ahead or the message has a delay,
+    /// `PreconditionFailed` before cluster format 6; otherwise as [`Stream::publish`].
     pub async fn publish_job_at(
         &self,
         message: NewMessage,
         time: SystemTime,
     ) -> Result<PublishedJob, Failure> {
+        check_no_delay(&message)?;
         self.require_queued_jobs().await?;
         self.publish_one_job(&message, Some(timestamp(time))).await
     }
@@ -341,4 +342,13 @@ impl Stream {
 
 pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
     Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+}
+
+/// Checks a message that has a due time. The shard would ignore its delay.
+pub(crate) fn check_no_delay(message: &NewMessage) -> Result<(), Failure> {
+    if message.delay_ms == 0 {
+        return Ok(());
+    }
+    let text = format!("message has a due time and a delay of {} ms: give one", message.delay_ms);
+    Err(Failure::new(Code::InvalidArgument, text))
 }

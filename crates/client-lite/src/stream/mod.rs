@@ -39,7 +39,7 @@ pub use delivery::Delivery;
 pub(crate) use delivery::Settlement;
 pub use drain::WorkInProgress;
 pub use jobs::PublishedJob;
-pub(crate) use jobs::timestamp;
+pub(crate) use jobs::{check_no_delay, timestamp};
 pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, TxnStep};
+use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, StreamStep, TxnStep};
 use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Retry, ShardId};
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
@@ -14,6 +14,7 @@ use super::routing::has_unrouted_publish;
 use super::terms::Terms;
 use super::ticket::with_ticket;
 use crate::rpc::call::{Inner, Where, unexpected};
+use crate::stream::check_no_delay;
 
 /// How long the report of a missing stream waits for the catalog.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +35,11 @@ impl Inner {
         let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
         if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {
             return self.attempt_routed(plan, terms).await;
+        }
+        for step in steps() {
+            if let TxnStep::Stream(StreamStep::PublishAt { message, .. }) = step {
+                check_no_delay(message)?;
+            }
         }
         let known = self.map.load().catalog.partitioned().clone();
         let outcome = match self.route_stream_steps(plan, &known, terms.partitions) {

@@ -266,7 +266,7 @@ impl Txn {
         self.push(Step::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
-    /// As [`Txn::publish`], for a message that is due at `time` instead of after its delay. Needs
+    /// As [`Txn::publish`], for a message that is due at `time` and has no delay. Needs
     /// cluster format 6.
     #[must_use]
     pub fn publish_at(

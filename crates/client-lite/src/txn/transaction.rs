@@ -327,8 +327,8 @@ impl Transaction {
         self.add_publish(keyspace, StreamStep::Publish { stream: stream.into(), message })
     }
 
-    /// As [`Transaction::publish_with_result`], for a message that is due at `time` instead of after
-    /// its delay. Needs cluster format 6.
+    /// As [`Transaction::publish_with_result`], for a message that is due at `time` and has no
+    /// delay. Needs cluster format 6.
     pub fn publish_at(
         &self,
         keyspace: &str,
