@@ -68,7 +68,7 @@ export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> 
 }
 
 /** @internal */
-export function limitsOf(options: LimitOptions): Fields<wire.StreamLimitRequest> {
+export function limitsOf(options: LimitOptions = {}): Fields<wire.StreamLimitRequest> {
   checkStrictly(options, ["inProgress", "rate", "perMs", ...CALL]);
   // Rounding up would exceed the limit.
   if (!Number.isInteger(options.rate ?? 0)) throw invalid(`rate is ${options.rate}, but must be whole: change perMs`);
@@ -79,7 +79,7 @@ export function limitsOf(options: LimitOptions): Fields<wire.StreamLimitRequest>
 }
 
 /** @internal */
-export function scheduleOf(body: Data, options: ScheduleOptions): Fields<wire.Schedule> {
+export function scheduleOf(body: Data, options: ScheduleOptions = {}): Fields<wire.Schedule> {
   const own = ["everyMs", "cron", "timeZone", "missed", "overlap", "graceMs"];
   checkStrictly(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
   const { cron, timeZone, missed, overlap } = options;
