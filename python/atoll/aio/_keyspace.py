@@ -7,7 +7,7 @@ from typing import Any
 from .. import _native
 from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart
 from ._feed import Feed, Resource
-from ._locks import Election, HeldLock, Lease, Semaphore
+from ._locks import Election, HeldLock, Lease, Semaphore, native_lease, native_lock
 from ._run import Opening, opening, run
 from ._streams import Stream, position_text
 
@@ -37,7 +37,7 @@ class Keyspace:
         In the lock's shard, and in a transaction, the lock must still be held. In other shards a write is refused
         once a later holder has written the key. A publish or an ack on its streams always needs the lock.
         """
-        return self._derive(self._native.guarded_by(held._native), held)
+        return self._derive(self._native.guarded_by(native_lock(held)), held)
 
     def _derive(self, native: _native.Keyspace, *guards: HeldLock) -> "Keyspace":
         derived = Keyspace(native, self.name)
@@ -60,7 +60,7 @@ class Keyspace:
 
         With `keep_ttl` it keeps its expiry time or lease, and the call raises NotFound if the key does not exist.
         """
-        await run(self._native.put((key, value, ttl, None if lease is None else lease._native, keep_ttl)))
+        await run(self._native.put((key, value, ttl, native_lease(lease), keep_ttl)))
 
     async def increment(
         self, key: Data, amount: int = 1, *, min: int | None = None, max: int | None = None, ttl: Seconds | None = None

@@ -5,9 +5,10 @@ from datetime import datetime
 from typing import TypeVar
 
 from .. import _native
+from .._arguments import header_pairs
 from ..values import Data, Published, Seconds
 from ._keyspace import Keyspace, name_of, stated_range
-from ._locks import HeldLock, Lease
+from ._locks import HeldLock, Lease, native_lease, native_lock
 from ._run import run
 from ._streams import Delivery, Stream, due_time, reason_text
 
@@ -115,7 +116,7 @@ class Transaction:
         keep_ttl: bool = False,
     ) -> None:
         """Sets a key, as `Keyspace.put` does."""
-        put = (key, value, ttl, None if lease is None else lease._native, keep_ttl)
+        put = (key, value, ttl, native_lease(lease), keep_ttl)
         self._native.put(self._to_write(keyspace), put)
 
     def increment(
@@ -161,7 +162,7 @@ class Transaction:
         at: datetime | None = None,
     ) -> Publication:
         """Appends a message, as `Stream.publish_job` does. After the commit, the result tells of a duplicate."""
-        message = (body, key, id, list((headers or {}).items()), delay)
+        message = (body, key, id, header_pairs(headers), delay)
         if at is not None:
             return Publication(
                 self._native.publish_at(self._to_write(stream), stream.name, message, due_time(at, delay))
@@ -187,5 +188,5 @@ class Transaction:
     def guarded_by(self, held: HeldLock) -> None:
         """Makes the writes conditional: they raise PreconditionFailed if the lock is not held at the commit."""
         if held not in self._guards:
-            self._native.guarded_by(held._native)
+            self._native.guarded_by(native_lock(held))
             self._guards.add(held)

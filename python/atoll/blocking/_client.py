@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, TypeVar, cast
 
 from .. import _native
+from .._arguments import header_pairs
 from .._process import Outbox
 from ..errors import Error, Timeout
 from ..values import Data, Seconds, SnapshotPart, SubjectMessage
@@ -234,7 +235,7 @@ class Client(Resource):
 
         `flush` waits until it has left; so do `close` and the orderly end of the program.
         """
-        call = self._native.publish(subject, body, list((headers or {}).items()), reply)
+        call = self._native.publish(subject, body, header_pairs(headers), reply)
         outbox = self._outbox = self._outbox or Outbox(self._native)
         run(call)
         outbox.published += 1
@@ -243,7 +244,7 @@ class Client(Resource):
         self, subject: str, body: Data, *, headers: Mapping[str, str] | None = None, timeout: Seconds | None = None
     ) -> SubjectMessage:
         """Publishes a message and returns the first response."""
-        return SubjectMessage(*run(self._native.request(subject, body, list((headers or {}).items()), timeout)))
+        return SubjectMessage(*run(self._native.request(subject, body, header_pairs(headers), timeout)))
 
     def subscribe(self, pattern: str, *, queue: str | None = None) -> Subscription:
         """Receives the subjects that match: `*` is one token, `>` the rest. In a `queue` one member gets each."""

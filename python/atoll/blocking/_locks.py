@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Self
 
 from .. import _native
+from .._arguments import having
 from ..values import Data, Seconds
 from ._feed import Resource
 from ._run import opening, run
@@ -127,3 +128,11 @@ class Lease(Resource):
     def close(self) -> None:
         """Deletes its keys. If the call is cancelled or times out, that continues in the background."""
         run(self._native.revoke())
+
+
+def native_lock(held: HeldLock) -> _native.Held:
+    return having("_native", held, "a guard must be a HeldLock")._native
+
+
+def native_lease(lease: Lease | None) -> _native.Lease | None:
+    return None if lease is None else having("_native", lease, "lease must be a Lease")._native

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal, TypeVar
 
 from .. import _native
+from .._arguments import having, header_pairs
 from ..errors import Error
 from ..values import (
     ConsumerControl,
@@ -97,7 +98,8 @@ class Stream:
         """
         if duration is not None and until is not None:
             raise ValueError("a pause has a duration or an end, not both")
-        run(self._native.pause(consumer, duration, None if until is None else until.timestamp()))
+        end = None if until is None else having("timestamp", until, "until must be a datetime").timestamp()
+        run(self._native.pause(consumer, duration, end))
 
     def resume(self, consumer: Data) -> None:
         """Ends the pause of a consumer, if it has one."""
@@ -140,7 +142,7 @@ class Stream:
             overlap: Whether an occurrence is published while the last one is unacknowledged.
             grace: How far it may fall behind before that counts as an outage.
         """
-        message = (body, key, None, list((headers or {}).items()), 0)
+        message = (body, key, None, header_pairs(headers), 0)
         timing = {"every": every, "cron": cron, "time_zone": time_zone}
         options = {"missed": missed, "overlap": overlap, "grace": grace, **timing}
         return schedule_info(*run(self._native.set_schedule(name, message, options)))
@@ -190,7 +192,7 @@ class Stream:
         delay: Seconds = 0,
     ) -> Published:
         """Appends a message durably. A recent `id` is not appended again; consumers get the message after `delay`."""
-        return Published(*run(self._native.publish((body, key, id, list((headers or {}).items()), delay))))
+        return Published(*run(self._native.publish((body, key, id, header_pairs(headers), delay))))
 
     def publish_job(
         self,
@@ -206,7 +208,7 @@ class Stream:
 
         Concurrent calls are not batched.
         """
-        message = (body, key, id, list((headers or {}).items()), delay)
+        message = (body, key, id, header_pairs(headers), delay)
         return PublishedJob(*run(self._native.publish_job(message, None if at is None else due_time(at, delay))))
 
     def list_jobs(
