@@ -70,17 +70,10 @@ class Processes(Cluster):
     """Each node is a process, which can get signals."""
 
     def start(self) -> None:
-        self._ports = {node: [self._reserve_port() for _ in range(3)] for node in NODES}
+        self._ports = {node: [reserve_port(self._cleanup) for _ in range(3)] for node in NODES}
         self.endpoints = ",".join(f"127.0.0.1:{self._ports[node][0]}" for node in NODES)
         processes = {node: self._serve(node) for node in NODES}
         self._victim = processes[VICTIM]
-
-    def _reserve_port(self) -> int:
-        """The kernel gives a bound port to no other socket, but a node can listen on it with SO_REUSEADDR."""
-        reserved = self._cleanup.enter_context(socket.socket())
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind(("127.0.0.1", 0))
-        return int(reserved.getsockname()[1])
 
     def _serve(self, node: int) -> "subprocess.Popen[str]":
         members = ",".join("{}=127.0.0.1:{}/{}/{}".format(member, *self._ports[member]) for member in NODES)
@@ -130,6 +123,14 @@ class CutOff(Cluster):
 
     async def heal(self) -> None:
         await self._run(f"dev rejoin {VICTIM} --console={self._console}")
+
+
+def reserve_port(cleanup: ExitStack) -> int:
+    """The kernel gives a bound port to no other socket, but a node can listen on it with SO_REUSEADDR."""
+    reserved = cleanup.enter_context(socket.socket())
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return int(reserved.getsockname()[1])
 
 
 FAULTS: dict[str, type[Cluster]] = {"killed": Killed, "frozen": Frozen, "cut-off": CutOff}

@@ -1,4 +1,5 @@
 import asyncio
+import fcntl
 import os
 import shlex
 import shutil
@@ -53,7 +54,10 @@ def python():
 def typescript(tmp_path_factory):
     """Installs the package's tarball outside the checkout, as a user would, and compiles the program against it."""
     package, folder = ROOT / "typescript", tmp_path_factory.mktemp("typescript")
-    subprocess.run(["npm", "pack", "--silent", "--pack-destination", folder], cwd=package, check=True)
+    # Packing rebuilds the package, so two processes of pytest take turns.
+    with (package / "package.json").open() as manifest:
+        fcntl.flock(manifest, fcntl.LOCK_EX)
+        subprocess.run(["npm", "pack", "--silent", "--pack-destination", folder], cwd=package, check=True)
     [tarball] = folder.glob("*.tgz")
     (folder / "package.json").write_text('{"type": "module", "private": true}')
     install = "npm install --silent --prefer-offline --no-audit --no-fund --ignore-scripts"
@@ -77,3 +81,24 @@ def run_with_fault():
             return asyncio.run(run(cluster, commands))
 
     return run_with_fault
+
+
+@pytest.fixture(scope="session")
+def runners(request):
+    """The commands that make the contract's calls, for the chosen libraries of this repository."""
+    chosen = [name for name, line in chosen_libraries(request.config).items() if not line]
+    runners = {}
+    if "rust" in chosen:
+        runners["rust"] = [str(BINARY.parent / "examples/contract")]
+    if "python" in chosen:
+        runners["python"] = [sys.executable, str(PROGRAMS / "contract.py"), "atoll.blocking"]
+        runners["python-asyncio"] = [sys.executable, str(PROGRAMS / "contract.py"), "atoll.aio"]
+    if "typescript" in chosen:
+        folder = Path(request.getfixturevalue("typescript")[1]).parent
+        runners["typescript"] = ["node", shutil.copy(PROGRAMS / "contract.mjs", folder)]
+    return runners
+
+
+@pytest.fixture(scope="session")
+def binary():
+    return str(BINARY)

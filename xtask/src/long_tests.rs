@@ -18,7 +18,7 @@ const PEERS: &str = "etcd etcdctl nats-server chromedriver dpkg-deb fakeroot sys
     promtool curl grpcurl weed kubernetes-validate";
 
 pub(crate) fn build(root: &Path) -> Result<()> {
-    let examples = "--example walk --example aging --example scenarios";
+    let examples = "--example walk --example aging --example scenarios --example contract";
     require(&mut cargo(
         root,
         &format!("build --quiet --profile test {TEST_BUILD} {TARGETS} {examples}"),

@@ -14,7 +14,9 @@ pub(crate) fn test(root: &Path) -> Result<()> {
     // The test of the checks has a cluster of its own, and runs beside the first fault.
     let mut selection = "--numprocesses=2 --dist=loadfile --durations=5".to_owned();
     if is_available("npm") {
-        lint_typescript_program(root)?;
+        for name in ["typescript.ts", "contract.mjs", "surface.mjs"] {
+            lint_node_program(root, name)?;
+        }
     } else {
         selection += " --library=rust --library=python";
     }
@@ -23,14 +25,14 @@ pub(crate) fn test(root: &Path) -> Result<()> {
 
 /// The package's settings apply only to its own files. So the linters get the program on their
 /// standard input, under the name of a test.
-fn lint_typescript_program(root: &Path) -> Result<()> {
+fn lint_node_program(root: &Path, name: &str) -> Result<()> {
     let package = root.join("typescript");
     for (program, flags) in [
         ("prettier", "--check --stdin-filepath=test/scenarios.ts"),
         ("eslint", "--max-warnings=0 --stdin --stdin-filename=test/scenarios.ts"),
     ] {
         let mut linter = Command::new(package.join("node_modules/.bin").join(program));
-        linter.stdin(File::open(root.join("scenarios/programs/typescript.ts"))?);
+        linter.stdin(File::open(root.join("scenarios/programs").join(name))?);
         require(linter.args(flags.split(' ')).current_dir(&package))?;
     }
     Ok(())

@@ -1,0 +1,1 @@
+"""Runs the table in `contract/` on each library."""

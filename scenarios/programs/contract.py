@@ -1,0 +1,137 @@
+"""Makes the calls of the contract with the module that the argument names: `atoll.blocking` or `atoll.aio`."""
+
+import asyncio
+import importlib
+import inspect
+import json
+import sys
+import time
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from typing import Any
+
+import atoll
+
+LIBRARY = importlib.import_module(sys.argv[1])
+IS_BLOCKING = sys.argv[1] == "atoll.blocking"
+objects: list[Any] = []
+used: set[str] = set()
+warned: list[str] = []
+
+
+def surface() -> Iterator[str]:
+    """Yields each call, property, parameter and class of errors."""
+    for item in (getattr(LIBRARY, name) for name in LIBRARY.__all__):
+        for member in public(item).values() if inspect.isclass(item) else [item]:
+            if inspect.isfunction(function := getattr(member, "fget", member)):
+                yield from names(function, inspect.signature(function).parameters)
+    yield from (name for name, it in public(atoll).items() if inspect.isclass(it) and issubclass(it, atoll.Error))
+
+
+def public(value: Any) -> dict[str, Any]:
+    return {name: getattr(value, name) for name in dir(value) if not name.startswith("_")}
+
+
+def names(function: Any, parameters: Any) -> list[str]:
+    return [function.__qualname__, *(f"{function.__qualname__}({it})" for it in parameters if it != "self")]
+
+
+def decode(value: Any, name: str = "") -> Any:
+    if name in ("at", "until", "as_of") and isinstance(value, int | float):
+        return datetime.fromtimestamp(value, UTC)
+    return objects[value["handle"]] if isinstance(value, dict) and "handle" in value else value
+
+
+def encode(value: Any) -> Any:
+    match value:
+        case None | str() | int() | float():
+            return value
+        case bytes():
+            return value.decode()
+        case datetime():
+            return value.timestamp()
+        case set():
+            return encode(sorted(value))
+        case dict():
+            return encode(list(value.items())) if all(isinstance(it, bytes) for it in value) else value
+        case [atoll.SnapshotPart(), *_]:
+            pass
+        case _ if type(value).__module__ == "atoll.values":
+            return {name: encode(it) for name, it in public(value).items() if not callable(it)}
+        case list() | tuple():
+            return [encode(it) for it in value]
+    objects.append(value)
+    return {"handle": len(objects) - 1, "type": type(value).__name__}
+
+
+async def perform(call: Any, transaction: Any = None) -> Any:
+    kind, name = call["on"]["type"], call["call"]
+    target = {"atoll": LIBRARY, "Transaction": transaction}.get(kind) or decode(call["on"])
+    arguments = [decode(it) for it in call["arguments"]]
+    options = {option: decode(it, option) for option, it in call["options"].items()}
+
+    async def steps(attempt: Any) -> list[Any]:
+        return [await perform(step, attempt) for step in call["arguments"]]
+
+    def work_on(item: Any) -> Any:
+        time.sleep(options.get("work", 0))
+        return item
+
+    match kind, name:
+        case "atoll", "reset":
+            objects.clear()
+            warned.clear()
+            return used
+        case "atoll", "surface":
+            return set(surface())
+        case "atoll", "warnings":
+            return warned
+        case _, "all":
+            return [work_on(it) for it in target] if IS_BLOCKING else [work_on(it) async for it in target]
+        case "generator" | "async_generator", "next":
+            return next(target) if IS_BLOCKING else await anext(target)
+        case _, "transaction":
+            arguments = [(lambda it: finish(steps(it))) if IS_BLOCKING else steps]
+    if not callable(member := getattr(target, name)):
+        if isinstance(declared := getattr(type(target), name, None), property):
+            used.update(names(declared.fget, []))
+        return member
+    used.update(names(member, inspect.signature(member).bind(*arguments, **options).arguments))
+    result = member(*arguments, **options)
+    return await result if inspect.isawaitable(result) else result
+
+
+def finish(coroutine: Any) -> Any:
+    """Runs a coroutine that makes only blocking calls, and so needs no event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+
+
+async def answer(request: Any) -> None:
+    calls = map(perform, request["calls"])
+    try:
+        results = await (asyncio.to_thread(list, map(finish, calls)) if IS_BLOCKING else asyncio.gather(*calls))
+        response = {"values": encode(results)}
+    except atoll.Error as error:
+        used.add(type(error).__name__)
+        response = {"code": error.code, "happened": error.happened, "message": error.message}
+    except (TypeError, ValueError, OverflowError) as error:
+        response = {"code": "invalid_argument", "happened": "no", "message": str(error)}
+    except Exception as error:
+        response = {"code": "crash", "message": repr(error)}
+    print(json.dumps({"id": request["id"], **response}), flush=True)
+
+
+async def main() -> None:
+    warnings.showwarning = lambda message, *_, **__: warned.append(str(message))
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(100))
+    async with asyncio.TaskGroup() as tasks:
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            tasks.create_task(answer(json.loads(line)))
+
+
+asyncio.run(main())
