@@ -143,7 +143,12 @@ impl AcquireSpec {
             Err(failure) if failure.happened == Happened::No => pending.disarm(),
             Err(_) => drop(pending),
         }
-        reply
+        // The node's refusal may come just after the wait has ended here. The request is cancelled,
+        // so the caller has no lock in either case.
+        reply.map_err(|failure| match (failure.code, wait) {
+            (Code::DeadlineExceeded, Wait::For(_)) => failure.with_happened(Happened::No),
+            _ => failure,
+        })
     }
 
     /// Checks with the shard whether the session is still alive.
