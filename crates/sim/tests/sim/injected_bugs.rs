@@ -187,7 +187,8 @@ fn reading_before_applying_is_caught() {
     // Replicas that have much to apply again.
     let faults = [FaultKind::Crash, FaultKind::Blackout, FaultKind::Isolate, FaultKind::Pause];
     let checkers = ["linearizability", "revision order", "reads", "lists"];
-    is_caught_among(&faults, InjectedBug::ReadUnapplied, &checkers);
+    let options = Options { faults: faults.to_vec(), ..Options::new(6) };
+    is_caught_with(options, InjectedBug::ReadUnapplied, &checkers);
 }
 
 #[test]
