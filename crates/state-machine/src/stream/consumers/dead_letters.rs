@@ -114,7 +114,7 @@ impl StreamTable {
         let mut appended = Vec::new();
         for record in records {
             let offset = self.append(name, record, step)?;
-            self.live_mut(name)?.note_redriven(name, offset, step)?;
+            self.live_mut(name)?.added.redriven_end = offset + 1;
             appended.push(Appended { offset, duplicate: false });
         }
         self.deliver_all(name, step)?;
@@ -137,7 +137,7 @@ impl StreamTable {
         AddedBySubject::default().add(stream, &message.subject, Lookup::of(name, step))?;
         Evicted::default().make_room(name, stream, more, step)?;
         let offset = self.append(name, record, step)?;
-        self.live_mut(name)?.note_redriven(name, offset, step)?;
+        self.live_mut(name)?.added.redriven_end = offset + 1;
         Ok(offset)
     }
 
@@ -219,23 +219,6 @@ impl StreamTable {
 }
 
 impl StreamState {
-    /// Records a redriven message. Other consumers that have reached it pass it, even without workers.
-    fn note_redriven(
-        &mut self,
-        name: &Bytes,
-        offset: u64,
-        step: &Step<'_, '_>,
-    ) -> Result<(), MachineError> {
-        self.added.redriven_end = offset + 1;
-        let Some((target, _)) = self.read_redriven(name, offset, step)? else { return Ok(()) };
-        for (consumer, found) in &mut self.consumers {
-            if *consumer != target && found.pull.is_none() && found.cursor == offset {
-                found.cursor += 1;
-            }
-        }
-        Ok(())
-    }
-
     /// As [`Self::remove_if_settled`], after `consumer` has settled the message. One that was redriven
     /// for it does not wait for the others, which would get it if `consumer` were deleted.
     pub(crate) fn remove_if_finished(
@@ -245,11 +228,15 @@ impl StreamState {
         offset: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        if self.removes_settled(step)
-            && self.consumers.values().any(|it| it.cursor <= offset)
+        if self.consumers.values().any(|it| it.cursor <= offset)
             && let Some((target, found)) = self.read_redriven(name, offset, step)?
             && target == *consumer
         {
+            if !self.removes_settled(step) {
+                let others = self.consumers.values_mut().filter(|it| it.pull.is_none());
+                others.filter(|it| it.cursor == offset).for_each(|it| it.cursor += 1);
+                return Ok(());
+            }
             // Another consumer may have opened it while none had the target's name.
             for other in self.consumers.values().filter(|it| it.cursor > offset) {
                 if !other.is_settled(Lookup::of(name, step), offset)? {

@@ -272,3 +272,20 @@ fn refusals_of_job_calls_name_their_causes() {
     let failure = state_machine.queued_jobs(engine, &JOBS, &query, now, &mut 0).unwrap_err();
     assert!(failure.message.contains("the consumer is missing"));
 }
+
+#[test]
+fn unfinished_retry_of_a_deleted_consumer_goes_to_another() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join("a", 9);
+    shard.join("b", 9);
+    shard.publish("", 0, 1).unwrap();
+    shard.settle_all("a", StreamOp::Ack);
+    shard.settle_all("b", nak);
+    for name in ["a", "b"] {
+        shard.run(StreamOp::Leave { stream: JOBS, consumer: name.into(), worker: WORKER }).unwrap();
+    }
+    shard.redrive(9).unwrap();
+    shard.run(StreamOp::DeleteConsumer { stream: JOBS, consumer: "b".into() }).unwrap();
+    shard.join("a", 9);
+    assert_eq!(shard.held("a"), [2]);
+}
