@@ -351,6 +351,8 @@ features! {
         FullSizeMessages = "stored messages of the full size",
         /// A rollup is stored although its subject is full, since it removes the other messages.
         RollupsOfFullSubjects = "rollups of full subjects",
+        /// A message that no consumer of an interest stream wants needs no space, and rolls nothing up.
+        UnwantedMessagesWithoutEffect = "unwanted messages without effect",
         /// The condition of a publish does not see a message that has expired.
         ConditionsAfterExpiry = "conditions on expired messages",
     }

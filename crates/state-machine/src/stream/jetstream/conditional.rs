@@ -70,7 +70,11 @@ impl StreamTable {
                 continue;
             }
             let offset = self.append(name, record, step)?;
-            if one.rollup != Rollup::None {
+            // A message that no consumer wants is gone already, and must take no others along.
+            if one.rollup != Rollup::None
+                && (!rules.has(Feature::UnwantedMessagesWithoutEffect)
+                    || Lookup::of(name, step).has_message(offset)?)
+            {
                 let stream = self.live_mut(name)?;
                 let before = (stream.count(), stream.bytes);
                 stream.roll_up(name, one, offset, step)?;
@@ -139,7 +143,11 @@ impl StreamState {
         } else {
             let frees_subject = one.rollup != Rollup::None
                 && step.counters.rules.has(Feature::RollupsOfFullSubjects);
-            return self.lack_of_space(lookup, (summary, frees_subject), bytes);
+            let lack = self.lack_of_space(lookup, (summary, frees_subject), bytes)?;
+            let needs_no_space = lack.is_some()
+                && step.counters.rules.has(Feature::UnwantedMessagesWithoutEffect)
+                && self.drops_at_once(name, (&one.message.subject, self.next), step)?;
+            return Ok(lack.filter(|_| !needs_no_space));
         }))
     }
 

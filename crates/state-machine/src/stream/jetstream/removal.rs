@@ -99,8 +99,7 @@ impl StreamState {
         message: Found,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let is_unwanted =
-            self.keep() == Keep::WhileWanted && self.is_unwanted(name, &message, step)?;
+        let is_unwanted = self.drops_at_once(name, (&message.subject, message.offset), step)?;
         let expiry = self.expiry_entry(name, (message.offset, &message.stored), step)?;
         let stamp = self.added.newest.unwrap_or_default();
         let Some(extended) = &mut self.extended else { return Ok(()) };
@@ -141,11 +140,21 @@ impl StreamState {
         }
     }
 
+    /// Whether a new message of this subject and offset is removed as soon as it is appended.
+    pub(super) fn drops_at_once(
+        &self,
+        name: &Bytes,
+        message: (&Bytes, u64),
+        step: &Step<'_, '_>,
+    ) -> Result<bool, MachineError> {
+        Ok(self.keep() == Keep::WhileWanted && self.is_unwanted(name, message, step)?)
+    }
+
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
     fn is_unwanted(
         &self,
         name: &Bytes,
-        message: &Found,
+        (subject, offset): (&Bytes, u64),
         step: &Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         if self.keeps_all(step) {
@@ -156,9 +165,9 @@ impl StreamState {
             step.charge(INDEX_STEP_BYTES);
         };
         let filters = self.filters.get_or_init(|| FilterIndex::of(&self.consumers));
-        let matching = filters.matching(&message.subject, count_step).inspect(|_| count_step());
+        let matching = filters.matching(subject, count_step).inspect(|_| count_step());
         let lookup = Lookup::of(name, step);
-        let mut settled = matching.map(|it| self.consumers[it].is_settled(lookup, message.offset));
+        let mut settled = matching.map(|it| self.consumers[it].is_settled(lookup, offset));
         match self.keep() {
             Keep::Limits => Ok(false),
             Keep::UntilAcked => settled.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false)),
@@ -177,7 +186,7 @@ impl StreamState {
             return self.remove_if_settled(name, offset, step);
         }
         let message = Lookup::of(name, step).message(offset)?;
-        if self.is_unwanted(name, &message, step)? {
+        if self.is_unwanted(name, (&message.subject, offset), step)? {
             self.remove(name, message, step)
         } else {
             Ok(())
@@ -247,7 +256,8 @@ impl StreamTable {
             stream.added.sweep_from = found.as_ref().map(|found| found.offset + 1);
             *budget -= 1;
             if let Some(found) = found
-                && (stream.is_unwanted(name, &found, step)? || stream.is_surplus(lookup, &found)?)
+                && (stream.is_unwanted(name, (&found.subject, found.offset), step)?
+                    || stream.is_surplus(lookup, &found)?)
             {
                 stream.remove(name, found, step)?;
             }

@@ -174,6 +174,27 @@ fn rollup_replaces_the_messages_of_a_subject_that_refuses_new_ones() {
 }
 
 #[test]
+fn unwanted_message_needs_no_space_and_rolls_nothing_up() {
+    let options = StreamOptions { max_messages: Some(1), ..StreamOptions::default() };
+    let extras = Extras {
+        keep: Keep::WhileWanted,
+        discard_new: true,
+        allows_rollup: true,
+        ..Extras::default()
+    };
+    let mut shard = Shard::new(options, extras);
+    let options = PullOptions { filters: vec!["a".into()], wait_ms: vec![9], ..Default::default() };
+    shard.put("c", options, Start::Offset(0)).unwrap();
+    let results = shard.publish(vec![message("a"), message("b")]);
+    assert_eq!(results, [Ok(1), Err(Rejected::Messages)]);
+    let mut shard = shard.upgraded();
+    let rollup = Conditional { rollup: Rollup::All, ..message("b") };
+    let results = shard.publish(vec![message("b"), rollup, message("a")]);
+    assert_eq!(results, [Ok(2), Ok(3), Err(Rejected::Messages)]);
+    assert_eq!(offsets(&shard.messages()), [1]);
+}
+
+#[test]
 fn silent_stream_begins_at_its_first_offset_also_after_a_restore() {
     let extras = Extras { metadata: r#"{"no_ack":true}"#.into(), ..Extras::default() };
     let create =
