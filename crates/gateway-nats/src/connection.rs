@@ -168,18 +168,17 @@ impl Connection {
             (self.stream.clone(), self.client.clone(), self.pings.clone());
         let subjects = self.subjects.clone();
         let (ended, is_stopping) = {
-            // It may hold a pull request that waits for space in the queue.
             let reading = std::pin::pin!(self.read());
-            let ended = tokio::select! {
+            // It is dropped before `reading`, which may hold a request that waits for the queue.
+            let _pulls = EndPullsOnDrop(&subjects, &client);
+            tokio::select! {
                 ended = reading => (ended, false),
                 () = subjects.cut_off() => (Err(Ended::CutOff), false),
                 error = client.outbox.carry() => (Err(error.into()), false),
                 () = client.is_too_slow.notified() => (Err(Ended::TooSlow), false),
                 () = ping(&client, &pings) => (Err(Ended::Stale), false),
                 () = atoll_gateway::deadline::stopped(stop) => (Ok(()), true),
-            };
-            end_pulls(&subjects, &client);
-            ended
+            }
         };
         if is_stopping && self.takes_info {
             let line = self.info.last_line();
@@ -512,6 +511,15 @@ async fn ping(client: &NatsClient, pings: &AtomicU32) {
         if client.outbox.append_always(|b| b.extend_from_slice(b"PING\r\n")) == Appended::First {
             client.outbox.flush();
         }
+    }
+}
+
+/// Ends the open pull requests, also if an operator closes the connection, which drops its future.
+struct EndPullsOnDrop<'a>(&'a Arc<Subjects>, &'a Arc<NatsClient>);
+
+impl Drop for EndPullsOnDrop<'_> {
+    fn drop(&mut self) {
+        end_pulls(self.0, self.1);
     }
 }
 

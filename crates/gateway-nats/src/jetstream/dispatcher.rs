@@ -208,7 +208,7 @@ impl Dispatcher {
         match input {
             Input::Pull(mut pull) => {
                 if self.receivers.len() >= WAITING_MAX {
-                    return pull.close("409 Exceeded MaxWaiting");
+                    return pull.refuse_as_one_too_many();
                 }
                 // A change of the configuration would end the wait, so the known one is current.
                 if let Some(state) = self.state.as_ref().filter(|_| wait == Wait::Change)

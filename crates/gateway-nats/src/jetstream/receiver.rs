@@ -208,16 +208,21 @@ impl Receiver {
         } else if exceeds(request.max_bytes, config.max_bytes) {
             format!("Exceeded MaxRequestMaxBytes of {}", config.max_bytes)
         } else if waiting >= config.max_waiting {
-            if self.heartbeat.is_some() {
-                // Its client asks again when the heartbeats fail. On a status it would do so at
-                // once, and without end.
-                return self.end(None);
-            }
-            "Exceeded MaxWaiting".to_owned()
+            return self.refuse_as_one_too_many();
         } else {
             return;
         };
         self.close(&format!("409 {refusal}"));
+    }
+
+    /// Ends a pull request because too many others are waiting.
+    pub(super) fn refuse_as_one_too_many(&mut self) {
+        match self.heartbeat {
+            // Its client asks again when the heartbeats fail. On a status it would do so at once,
+            // and without end.
+            Some(_) => self.end(None),
+            None => self.close("409 Exceeded MaxWaiting"),
+        }
     }
 
     /// Returns what it takes now. Closes it if its user may no longer consume (JETSTREAM-5).

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, bodies};
 use super::{LONG, Nodes};
+use crate::harness::done;
 
 /// Connects, and leaves two pull requests open.
 async fn waiting(nodes: &Nodes) -> Nats {
@@ -37,6 +38,17 @@ async fn open_requests_get_one_status_each_when_their_node_stops() {
     let mut nodes = Nodes::start(1).await;
     let mut nats = waiting(&nodes).await;
     nodes.cluster.stop_node(1).await;
+    assert_eq!(until_closed(&mut nats).await, [" 409 Server Shutdown"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_requests_get_one_status_each_when_an_operator_closes_their_connection() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = waiting(&nodes).await;
+    let listed = done(&nodes.cluster, &["clients", "--output=json"]).await;
+    let clients: Vec<Value> = listed.lines().find_map(|it| serde_json::from_str(it).ok()).unwrap();
+    let client = clients.iter().find(|it| it["apis"][0] == "nats").unwrap();
+    done(&nodes.cluster, &["clients", "--close", client["client"].as_str().unwrap()]).await;
     assert_eq!(until_closed(&mut nats).await, [" 409 Server Shutdown"; 2]);
 }
 
