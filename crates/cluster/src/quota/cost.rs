@@ -10,8 +10,10 @@ use atoll_api::{
 use crate::RequestBody;
 use crate::description::RequestKeys;
 use crate::leaderless::LeaderlessOp;
+use crate::subjects::ADVISORY_PREFIX;
 
 const MARKER_BYTES_MAX: u64 = 1024;
+const ADVISORY_BYTES_MAX: u64 = 8 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Cost {
@@ -31,7 +33,8 @@ pub(super) enum Adds {
     Nothing,
     /// Locks, leases, consumers or workers. A program needs them to drain a full keyspace.
     Memory,
-    /// Messages that delete keys of a bucket, or values in place of ones that are at least as large.
+    /// Messages that delete keys of a bucket, advisories of messages that a consumer gives up, or
+    /// values in place of ones that are at least as large.
     Replacements,
     /// Keys, messages or streams.
     Data,
@@ -80,11 +83,12 @@ impl Cost {
             return Self::default();
         }
         let messages = command.messages.len() + command.conditional_messages.len();
-        let markers = command.conditional_messages;
+        let conditional = command.conditional_messages;
+        let uses_reserve = |it| is_delete_marker(it) || is_advisory(it);
         let (steps, adds) = match command.target {
             Target::Put(_) => (1, Adds::Data),
             Target::Txn(txn) | Target::Part(txn) => (steps(txn), added_by(txn)),
-            _ if !markers.is_empty() && markers.iter().all(is_delete_marker) => {
+            _ if !conditional.is_empty() && conditional.iter().all(uses_reserve) => {
                 (messages, Adds::Replacements)
             }
             _ if messages > 0 || command.creates_stream || matches!(op, Op::Load(_)) => {
@@ -115,6 +119,11 @@ pub fn is_delete_marker(Conditional { message, .. }: &Conditional) -> bool {
     message.body.is_empty()
         && message.cost() <= MARKER_BYTES_MAX
         && message.headers.iter().any(|(name, _)| name == "KV-Operation")
+}
+
+/// A consumer waits for its advisories, so it could not drain a full keyspace without them.
+fn is_advisory(Conditional { message, .. }: &Conditional) -> bool {
+    message.subject.starts_with(ADVISORY_PREFIX.as_bytes()) && message.cost() <= ADVISORY_BYTES_MAX
 }
 
 /// The steps of the longer branch, nested ones included.

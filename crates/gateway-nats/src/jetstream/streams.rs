@@ -82,11 +82,14 @@ pub(super) async fn account_info(
         _ => *known.insert(sum_up(&readable).await?),
     };
     let level = crate::version::api_level(call.node.ctx.catalog.with(Catalog::format));
+    let keyspace = call.login.jetstream_keyspace()?;
+    let quota = |it: &Catalog| it.balance().quota(it.keyspace(&keyspace)?.record.id).bytes;
+    let max_storage = call.node.ctx.catalog.with(quota).map_or(json!(-1), |bytes| json!(bytes));
     Ok(json!({
         "memory": 0, "storage": totals.bytes, "streams": readable.len(),
         "consumers": totals.consumers,
         "limits": {
-            "max_memory": -1, "max_storage": -1, "max_streams": -1, "max_consumers": -1,
+            "max_memory": -1, "max_storage": max_storage, "max_streams": -1, "max_consumers": -1,
             "max_ack_pending": -1, "memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1,
             "max_bytes_required": false,
         },

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use atoll_base::{Failure, Happened, Retry};
+use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_client::pull::{Conditional, PullOp, PullReply};
 use atoll_client::{Keyspace, NewMessage};
 use atoll_cluster::auth::{JETSTREAM_DEFAULT, KEYSPACE_HEADER};
@@ -28,7 +28,8 @@ impl Subjects {
     /// format 3.
     ///
     /// # Errors
-    /// If another try may store them. Then no subscriber has got them.
+    /// If another try may store them, as after a full quota or a damaged replica. Then no
+    /// subscriber has got them.
     pub async fn publish_events(
         self: &Arc<Self>,
         keyspace: &Keyspace,
@@ -48,6 +49,7 @@ impl Subjects {
                     Err(it) if it.happened != Happened::No || it.retry != Retry::Never => {
                         return Err(it);
                     }
+                    Err(it) if matches!(it.code, Code::DiskFull | Code::Damaged) => return Err(it),
                     _ => 0,
                 };
                 self.counters.stored.fetch_add(stored as u64, Relaxed);

@@ -172,6 +172,54 @@ async fn other_nodes_publish_the_advisories_for_the_deliveries_of_a_killed_one()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_quota_loses_no_advisory() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let subjects = ["$JS.EVENT.ADVISORY.CONSUMER.*.S.c"];
+    nats.must("STREAM.CREATE.DEAD", json!({ "name": "DEAD", "subjects": subjects })).await;
+    nats.add_stream("S", json!({})).await;
+    nats.add_consumer("S.c", json!({ "max_deliver": 1, "ack_wait": 3_600_000_000_000_u64 })).await;
+    for body in ["refused", "terminated"] {
+        nats.store("S.a", "", body).await;
+    }
+    let jobs = nats.pull("S.c", json!({ "batch": 2 })).await;
+    let fill = async |nats: &mut Nats, headers: &str| {
+        eventually("the quota refuses a message", LONG, async || {
+            for _ in 0..100 {
+                nats.publish("S.a", "", headers, "").await;
+            }
+            let response = nats.store("S.a", headers, "").await.to_string();
+            if response.contains("over its byte quota") { Ok(()) } else { Err(response) }
+        })
+        .await;
+    };
+    let advisories = async |nats: &mut Nats| {
+        nats.must("STREAM.INFO.DEAD", Value::Null).await["state"]["messages"].clone()
+    };
+
+    done(&nodes.cluster, &["keyspace", "quota", "default", "--bytes=8000"]).await;
+    fill(&mut nats, "Kind: data").await;
+    assert_eq!(nats.must("INFO", Value::Null).await["limits"]["max_storage"], 8000);
+    nats.ack(&jobs[0], "-NAK").await;
+    eventually("the reserve takes the advisory", LONG, async || {
+        let count = advisories(&mut nats).await;
+        if count == 1 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
+
+    // Markers of deleted keys use up the reserve.
+    fill(&mut nats, &format!("KV-Operation: DEL|Padding: {}", "x".repeat(800))).await;
+    assert_eq!(nats.request(&jobs[1].reply, "", "+TERM").await.status(), Some("503"));
+    done(&nodes.cluster, &["keyspace", "quota", "default", "--remove"]).await;
+    eventually("the termination takes effect", LONG, async || {
+        let response = nats.request(&jobs[1].reply, "", "+TERM").await;
+        response.status().map_or(Ok(()), |it| Err(it.to_owned()))
+    })
+    .await;
+    assert_eq!(advisories(&mut nats).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_bucket_uses_no_revision_again() {
     let mut nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
