@@ -123,6 +123,8 @@ fn refusal(failure: &Failure) -> Response {
     let status = match failure.code {
         Code::Unauthenticated => {
             let challenge = [(WWW_AUTHENTICATE, "Basic realm=\"Atoll\"")];
+            let text = text
+                + "this port takes HTTP Basic, a Bearer token, or the setting nats_monitor_user\n";
             return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
         }
         Code::InvalidArgument => StatusCode::BAD_REQUEST,
