@@ -77,7 +77,9 @@ pub(super) fn unused_stream(rng: &mut Rng) -> Value {
 
 /// A pull consumer that gets messages. `subjects` are two of its stream.
 pub(super) fn used_consumer(rng: &mut Rng, subjects: [&str; 2], removes: bool) -> Value {
-    let policies = ["all", "all", "all", "last", "new", "by_start_sequence", "last_per_subject"];
+    // nats-server stops at a subject's last message if that is removed before its delivery.
+    let last_per_subject = if removes { "last" } else { "last_per_subject" };
+    let policies = ["all", "all", "all", "last", "new", "by_start_sequence", last_per_subject];
     let policy = pick(rng, &policies);
     let mut config = json!({ "ack_wait": HOUR, "deliver_policy": policy });
     let fields = json!({
