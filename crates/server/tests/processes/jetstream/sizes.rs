@@ -1,11 +1,12 @@
 //! The largest message and batch, and ten thousand buckets.
 
+use atoll_client::backup::{Existing, Users};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::client::Nats;
 use super::{LONG, Nodes};
-use crate::harness::{done, eventually};
+use crate::harness::{done, eventually, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_of_the_announced_size_is_stored() {
@@ -124,7 +125,10 @@ async fn buckets_survive_a_restart_a_split_and_a_restore(count: usize) {
     let path = nodes.cluster.folder().join("backup").display().to_string();
     as_root(&nodes, &["backup", "create", &path]).await;
     let mut target = Nodes::start(1).await;
-    done(&target.cluster, &["backup", "restore", &path, "--timeout=120"]).await;
+    // Each bucket takes several commits, so this lasts longer than the tests wait for a command.
+    let backup = target.cluster.client(LONG).await.backup(&path);
+    let restore = backup.restore(Existing::Refuse, Users::IntoNewCluster);
+    within("the restore", LONG * 15, restore).await.expect("a restore");
     let clients = [Nats::connect(&nodes.addresses[0], "app").await, target.connect(1).await];
     let check = async |mut nats: Nats| {
         assert_eq!(nats.must("INFO", Value::Null).await["streams"], count);
