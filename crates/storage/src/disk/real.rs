@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 
 use super::{Disk, DiskFile, OpenMode};
 
-/// Zeros are written in blocks of this many bytes.
-const ZERO_BLOCK_BYTES: usize = 1 << 20;
+/// Zeros are written in blocks of this many bytes. Larger blocks make later small writes cost more
+/// CPU: Linux may cache a block as one unit (a folio), and ext4 walks the whole unit for each write
+/// and sync.
+const ZERO_BLOCK_BYTES: usize = 64 << 10;
 
 /// Files of the operating system.
 #[derive(Clone, Copy, Default, Debug)]
