@@ -356,6 +356,9 @@ features! {
         /// The condition of a publish does not see a message that has expired.
         ConditionsAfterExpiry = "conditions on expired messages",
     }
+
+    V7 {
+    }
 }
 
 impl Feature {
