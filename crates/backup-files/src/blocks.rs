@@ -11,7 +11,7 @@ use atoll_api::{KeyValue, LoadData};
 use atoll_base::LeaseId;
 use atoll_base::checksum::{crc32c, crc32c_append};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_storage::objects::Upload;
+use atoll_fs::objects::Upload;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

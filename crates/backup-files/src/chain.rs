@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use atoll_storage::objects::is_url;
+use atoll_fs::objects::is_url;
 
 use super::blocks::{damaged, failed};
 use super::folder::Folder;

@@ -12,7 +12,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_storage::objects::ObjectStore;
+use atoll_fs::objects::ObjectStore;
 use tempfile::TempDir;
 
 use super::error::BackupError;

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_storage::objects::{ObjectStore, is_url, join};
+use atoll_fs::objects::{ObjectStore, is_url, join};
 
 use super::encryption::{Identity, Recipient};
 

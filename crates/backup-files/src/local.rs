@@ -19,7 +19,7 @@ pub fn lock(folder: &Path) -> Result<File, BackupError> {
         return Err(refuse("is being written by another process"));
     }
     let mut entries =
-        atoll_storage::disk::own_entries(folder).map_err(failed("read", folder))?.into_iter();
+        atoll_fs::disk::own_entries(folder).map_err(failed("read", folder))?.into_iter();
     if !folder.join(IN_PROGRESS).exists() && entries.any(|entry| entry.file_name() != TEMPORARY) {
         return Err(refuse("is not empty"));
     }

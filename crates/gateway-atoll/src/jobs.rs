@@ -4,10 +4,10 @@ use std::path::{Component, Path, PathBuf};
 
 use atoll_base::{Code, Failure};
 use atoll_client::{ATTEMPTS_MAX, Job, JobId, JobResults, JobState};
+use atoll_fs::objects::is_url;
 use atoll_gateway::response::RpcResult;
 use atoll_job::KEYSPACE_INPUT;
 use atoll_runtime::job::{load_result, read_result};
-use atoll_storage::objects::is_url;
 use atoll_transport::stub::v1::jobs_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};

@@ -13,7 +13,7 @@ use std::{fmt, io};
 
 use atoll_base::checksum::crc32c;
 use atoll_base::secret;
-use atoll_storage::objects::{Object, ObjectStore, SCHEME, SeekRead, Upload};
+use atoll_fs::objects::{Object, ObjectStore, SCHEME, SeekRead, Upload};
 use futures_util::StreamExt as _;
 use http::Uri;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};

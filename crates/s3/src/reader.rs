@@ -4,7 +4,7 @@
 use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
-use atoll_storage::objects::Object;
+use atoll_fs::objects::Object;
 use bytes::{Buf as _, Bytes};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectMeta, ObjectStore as _};

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_storage::objects::Upload;
+use atoll_fs::objects::Upload;
 use object_store::path::Path;
 use object_store::{Error, MultipartUpload, ObjectStoreExt as _};
 

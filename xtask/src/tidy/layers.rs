@@ -8,6 +8,7 @@ use crate::tree::Tree;
 /// The layer of each crate, as in `docs/ARCHITECTURE.md`.
 const LAYERS: &[(&str, u8)] = &[
     ("base", 0),
+    ("fs", 0),
     ("fuzz", 0),
     ("api", 1),
     ("raft", 1),
@@ -45,6 +46,7 @@ const DEV: u8 = u8::MAX;
 /// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[
     ("base", "fuzz", "tests give its decoders generated input"),
+    ("fs", "base", "the simulated disk draws its faults from the seeded generator"),
     ("cli", "sim", "`atoll sim` is in the shipped binary"),
     ("server", "sim", "tests check the histories of real clusters, too"),
     ("bench", "sim", "simulated runs are measured too"),
@@ -131,7 +133,7 @@ fn refuse_upward(name: &str, layer: u8, other: &str, refuse: &mut impl FnMut(Str
 }
 
 fn is_shell(name: &str, dependency: &str) -> bool {
-    let is_core = PURE.contains(&name) || ["storage", "text", "job"].contains(&name);
+    let is_core = PURE.contains(&name) || ["fs", "storage", "text", "job"].contains(&name);
     is_core
         && SHELL.iter().any(|shell| {
             dependency

@@ -12,7 +12,7 @@ use atoll_client::backup::{
     Progress, Recipient, Users,
 };
 use atoll_client::{AuthMode, Client, Keys};
-use atoll_storage::objects::is_url;
+use atoll_fs::objects::is_url;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use tokio::signal::unix::{SignalKind, signal};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_storage::{Disk, DiskFile, OpenMode, RealDisk};
+use atoll_fs::{Disk, DiskFile, OpenMode, RealDisk};
 
 use super::merge::Merge;
 use super::progress::Progress;

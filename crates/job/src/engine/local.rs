@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use atoll_storage::RealDisk;
+use atoll_fs::RealDisk;
 use bytes::Bytes;
 
 use super::function::Functions;

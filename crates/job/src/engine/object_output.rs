@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use atoll_base::checksum::crc32c;
-use atoll_storage::objects::{ObjectStore, join};
+use atoll_fs::objects::{ObjectStore, join};
 
 use super::output::{SUCCESS, part_name};
 use super::progress::Progress;

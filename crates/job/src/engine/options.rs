@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_storage::objects::ObjectStore;
+use atoll_fs::objects::ObjectStore;
 use atoll_text::Charset;
 use atoll_text::record::{FileFormat, Quotes, Spaces};
 use bytes::Bytes;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use atoll_storage::disk::{is_system_entry, own_entries};
+use atoll_fs::disk::{is_system_entry, own_entries};
 
 use crate::JobError;
 use crate::split::PartSummary;

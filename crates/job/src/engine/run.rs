@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use atoll_base::checksum::crc32c;
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_storage::{Disk, DiskFile, OpenMode};
+use atoll_fs::{Disk, DiskFile, OpenMode};
 use bytes::Bytes;
 
 use super::yielding::yield_point;
@@ -405,7 +405,7 @@ fn take_varint(bytes: &[u8], at: &mut usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_storage::MemDisk;
+    use atoll_fs::MemDisk;
 
     use super::*;
 

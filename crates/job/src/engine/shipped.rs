@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Component, Path};
 
-use atoll_storage::disk::own_entries;
+use atoll_fs::disk::own_entries;
 
 use crate::{Job, JobError, Work};
 

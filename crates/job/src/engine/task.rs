@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_storage::Disk;
+use atoll_fs::Disk;
 use bytes::Bytes;
 
 use super::collector::Collector;

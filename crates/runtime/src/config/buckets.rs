@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use atoll_storage::objects::{SCHEME, join};
+use atoll_fs::objects::{SCHEME, join};
 
 /// The folders in S3 that jobs or scheduled backups may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

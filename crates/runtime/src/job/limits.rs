@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use atoll_client::Region;
-use atoll_storage::objects::ObjectStore;
+use atoll_fs::objects::ObjectStore;
 
 use crate::config::buckets::Buckets;
 

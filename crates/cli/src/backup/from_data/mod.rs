@@ -38,7 +38,7 @@ pub(super) fn create(
 ) -> Result<(), Problem> {
     Recipient::check_together(&recipients)?;
     let folder = &Folder::new(folder).encrypted_to(recipients);
-    if folder.to_str().is_some_and(atoll_storage::objects::is_url) {
+    if folder.to_str().is_some_and(atoll_fs::objects::is_url) {
         let text = "--from-data works on copies inside the backup's folder: give a local folder, \
                     then copy its files to the bucket";
         return Err(Problem::usage(text));

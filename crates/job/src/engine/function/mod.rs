@@ -11,7 +11,7 @@ mod wasm;
 
 use std::sync::Arc;
 
-use atoll_storage::objects::ObjectStore;
+use atoll_fs::objects::ObjectStore;
 use bytes::Bytes;
 use regex::bytes::Regex;
 

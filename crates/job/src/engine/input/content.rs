@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
-use atoll_storage::objects::SeekRead;
+use atoll_fs::objects::SeekRead;
 use atoll_text::Text;
 
 use super::records::RecordLines;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use atoll_base::checksum::crc32c_append;
-use atoll_storage::objects::is_url;
+use atoll_fs::objects::is_url;
 use glob::{MatchOptions, Pattern};
 
 use super::names::{FILES_MAX, alternatives, is_marker};

@@ -1,6 +1,6 @@
 //! The rules for names of inputs that files and objects share.
 
-use atoll_storage::disk::is_system_entry;
+use atoll_fs::disk::is_system_entry;
 
 use crate::JobError;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use atoll_storage::objects::{Object, ObjectStore};
+use atoll_fs::objects::{Object, ObjectStore};
 use glob::{Pattern, PatternError};
 
 use super::names::{FILES_MAX, alternatives, is_marker};

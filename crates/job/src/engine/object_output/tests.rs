@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use atoll_storage::objects::{Object, SeekRead, Upload};
+use atoll_fs::objects::{Object, SeekRead, Upload};
 
 use super::*;
 

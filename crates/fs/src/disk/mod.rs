@@ -38,7 +38,8 @@ pub enum OpenMode {
 }
 
 /// True when the disk or the user's quota has no space left.
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+#[must_use]
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
