@@ -118,6 +118,16 @@ mod fifth_release {
     };
 }
 
+/// The names that `4125f97` added. None of its new types is exhaustive.
+#[allow(unused_imports, reason = "the names must exist")]
+mod sixth_release {
+    use atoll_client::{
+        Cancellation, JOB_ERROR_BYTES_MAX, JOBS_PER_PAGE_MAX, JobOutcome, NodeCatchUp,
+        PublishedJob, QueuedJob, QueuedJobCounts, QueuedJobId, QueuedJobPage, QueuedJobState,
+        SchedulePage,
+    };
+}
+
 structs! {
     atoll_base::Entry { term, index, kind, payload }
     atoll_base::ReplicaId { node, incarnation }
