@@ -1,6 +1,6 @@
 name: Release
 
-# A tag such as v0.4.0 makes a draft of a release. A start by hand only builds the packages.
+# A tag such as v0.5.0 makes a draft of a release. A start by hand only builds the packages.
 on:
   push:
     tags: ["v*"]
