@@ -7,6 +7,8 @@ use atoll_client_lite::{ClusterStatus, NodeInfo, NodeStatus};
 use atoll_text::finding::{Finding, Level, check_free_space};
 
 const CLOCK_SPREAD_MAX_MS: u64 = 500;
+/// How the versions begin that `docs/advisory-lost-writes.md` is about.
+const VERSIONS_THAT_LOSE_WRITES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 pub(super) fn check_hosts(status: &ClusterStatus) -> Vec<Finding> {
     let nodes: Vec<_> =
@@ -15,6 +17,7 @@ pub(super) fn check_hosts(status: &ClusterStatus) -> Vec<Finding> {
     let mut findings = check_disks(&nodes);
     findings.extend(check_clocks(&offsets.collect()));
     findings.extend(check_versions(&nodes));
+    findings.extend(nodes.iter().filter_map(|(id, info)| check_advisory(*id, &info.version)));
     findings
 }
 
@@ -91,9 +94,34 @@ fn check_versions(nodes: &[(NodeId, &NodeInfo)]) -> Option<Finding> {
     })
 }
 
+/// Only warns, because a script may require the exit code 0 between the steps of the upgrade.
+fn check_advisory(node: NodeId, version: &str) -> Option<Finding> {
+    let loses_writes = VERSIONS_THAT_LOSE_WRITES.iter().any(|start| version.starts_with(start));
+    loses_writes.then(|| {
+        let text = format!(
+            "node {node} runs {version}, which can lose acknowledged writes: upgrade it, and read \
+             docs/advisory-lost-writes.md"
+        );
+        Finding::warn("advisory", text)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nodes_that_can_lose_writes_are_named() {
+        for version in ["0.1.0", "0.2.0", "0.3.0"] {
+            let finding = check_advisory(NodeId(2), version).unwrap();
+            assert_eq!(finding.level, Level::Warn);
+            let expected = format!("node 2 runs {version}, which can lose acknowledged writes");
+            assert!(finding.message.starts_with(&expected), "{}", finding.message);
+        }
+        for version in ["0.4.0", "0.10.0", "0.30.1", "1.0.3", env!("CARGO_PKG_VERSION")] {
+            assert_eq!(check_advisory(NodeId(2), version), None);
+        }
+    }
 
     #[test]
     fn clocks_are_compared_between_nodes() {
