@@ -17,9 +17,18 @@ use crate::tls::{H2, Tls};
 
 /// Connects to `endpoint`. With `tls`, verifies the server's certificate.
 ///
+/// The future is boxed, or each crate that awaits it would compile an HTTP/2 client of its own.
+///
 /// # Errors
 /// When it can't be reached, or its certificate is not valid for its address.
-pub async fn connect(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, Error> {
+pub fn connect<'a>(
+    endpoint: &'a Endpoint,
+    tls: Option<&'a Tls>,
+) -> Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send + 'a>> {
+    Box::pin(open_channel(endpoint, tls))
+}
+
+async fn open_channel(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, Error> {
     let Some(tls) = tls.cloned() else { return endpoint.connect().await };
     let connector = service_fn(move |address: Uri| {
         let tls = tls.clone();

@@ -18,6 +18,8 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::BoxFuture;
+
 /// How long a connection waits for the login of another, whose node may be silent.
 const LOGIN_WAIT: Duration = Duration::from_millis(500);
 /// The rest of a client's name is left out.
@@ -157,7 +159,7 @@ impl Credentials {
         let peer = rejection.metadata().get(PEER_ADDRESS_METADATA).and_then(|v| v.to_str().ok());
         let token = match (&**source, peer) {
             (Source::Node(tls, _), Some(peer)) => {
-                source.node_token(&request_node_token(peer, tls.as_ref()).await?)
+                source.node_token(&log_in_as_node(peer, tls.as_ref()).await?)
             }
             _ => source.token(channel, &token).await?,
         };
@@ -182,20 +184,39 @@ impl Source {
         let token = || token.lock().unwrap_or_else(PoisonError::into_inner);
         let _turn = tokio::time::timeout(LOGIN_WAIT, login.lock()).await;
         if *token() == *unusable {
-            let (name, password) = (user.clone(), password.expose().to_owned());
-            let mut auth = AuthClient::new(channel.clone());
-            let new = match auth.authenticate(AuthenticateRequest { name, password }).await {
-                Ok(response) => CallToken::new(&response.get_ref().token),
-                // Users are not enabled.
-                Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-                    CallToken::default()
-                }
-                Err(status) => return Err(failure(status)),
-            };
+            let new = log_in(channel, user, password).await?;
             *token() = new;
         }
         Ok(token().clone())
     }
+}
+
+/// Boxed, so that the callers of [`Credentials::call`] don't each compile this gRPC call.
+fn log_in<'a>(
+    channel: &'a Channel,
+    user: &'a str,
+    password: &'a Secret,
+) -> BoxFuture<'a, Result<CallToken, Failure>> {
+    Box::pin(async move {
+        let (name, password) = (user.to_owned(), password.expose().to_owned());
+        let mut auth = AuthClient::new(channel.clone());
+        match auth.authenticate(AuthenticateRequest { name, password }).await {
+            Ok(response) => Ok(CallToken::new(&response.get_ref().token)),
+            // Users are not enabled.
+            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                Ok(CallToken::default())
+            }
+            Err(status) => Err(failure(status)),
+        }
+    })
+}
+
+/// Boxed for the same reason as [`log_in`].
+fn log_in_as_node<'a>(
+    peer_address: &'a str,
+    tls: Option<&'a Tls>,
+) -> BoxFuture<'a, Result<String, Failure>> {
+    Box::pin(request_node_token(peer_address, tls))
 }
 
 /// Names the cause of a broken connection: a refused certificate shows only at the first call.
