@@ -27,6 +27,8 @@ use atoll_gateway::in_flight::InFlight;
 use atoll_gateway::site::Site;
 use atoll_runtime::config::buckets::Buckets;
 use atoll_runtime::driver::NodeContext;
+use atoll_transport::grpc_service::GrpcService;
+use atoll_transport::stub::v1 as stub;
 use tonic::Status;
 
 use self::compat::OldClients;
@@ -60,6 +62,24 @@ pub struct Services {
 }
 
 impl Services {
+    /// Returns the services. They are registered here, so that this crate compiles their handlers.
+    pub fn grpc_services(self: &Arc<Self>) -> Vec<GrpcService> {
+        let bytes_max = self.message_bytes_max;
+        let limited = [
+            stub::session_server::service(self.clone()).response_bytes_max(bytes_max),
+            stub::kv_server::service(self.clone()).response_bytes_max(bytes_max),
+            stub::coordination_server::service(self.clone()).response_bytes_max(bytes_max),
+            stub::streams_server::service(self.clone()).response_bytes_max(bytes_max),
+            stub::snapshots_server::service(self.clone()),
+            stub::subjects_server::service(self.clone()),
+            stub::auth_server::service(self.clone()),
+            stub::admin_server::service(self.clone()),
+            stub::jobs_server::service(self.clone()),
+        ];
+        let limited = limited.into_iter().map(|service| service.request_bytes_max(bytes_max));
+        limited.chain([stub::diagnostics_server::service(self.clone())]).collect()
+    }
+
     /// Returns the status that ends a long-lived call: `stopping` when the node stops, or another
     /// when it is cut off from what the call waits for.
     fn call_end(&self, awaited: Awaited, stopping: Status) -> impl Future<Output = Status> + use<> {

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use atoll_gateway::accept::accept_all;
 use atoll_runtime::diagnostics::Port;
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -40,7 +41,19 @@ use self::jetstream::Session;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves NATS clients until the node stops.
-pub async fn serve(
+///
+/// The future is boxed, so that this crate compiles the code of connections, and not its caller.
+pub fn serve(
+    handshake: Handshake,
+    port: Arc<PortState>,
+    listener: TcpListener,
+    connections_max: usize,
+    stop: watch::Receiver<bool>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept_until_stop(handshake, port, listener, connections_max, stop))
+}
+
+async fn accept_until_stop(
     handshake: Handshake,
     port: Arc<PortState>,
     listener: TcpListener,

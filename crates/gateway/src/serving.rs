@@ -8,11 +8,13 @@ use atoll_runtime::diagnostics::Port;
 use atoll_runtime::spawn::{Scope, spawn_in};
 use atoll_transport::limits::WireLimits;
 use atoll_transport::{Accepted, Protocol};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_stream::{Stream, StreamExt};
+use tokio_stream::StreamExt as _;
 use tonic::transport::server::Connected as _;
 
 use super::connection;
@@ -23,15 +25,25 @@ use super::service::Service;
 const HTTP1_IDLE_MAX: Duration = Duration::from_secs(55);
 
 /// Accepts connections until `stop`, then shuts them down gracefully and waits for them.
-pub async fn serve(
+///
+/// The future is boxed, so that this crate compiles the code of connections, and not its caller.
+pub fn serve(
     limits: WireLimits,
-    incoming: impl Stream<Item = io::Result<Accepted>>,
+    incoming: BoxStream<'static, io::Result<Accepted>>,
+    service: Arc<Service>,
+    stop: watch::Receiver<bool>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept_until_stop(limits, incoming, service, stop))
+}
+
+async fn accept_until_stop(
+    limits: WireLimits,
+    mut incoming: BoxStream<'static, io::Result<Accepted>>,
     service: Arc<Service>,
     stop: watch::Receiver<bool>,
 ) {
     let limits = Arc::new(limits);
     let mut connections = JoinSet::new();
-    let mut incoming = std::pin::pin!(incoming);
     let mut stopped = std::pin::pin!(super::deadline::stopped(stop.clone()));
     loop {
         let accepted = tokio::select! {

@@ -1,7 +1,7 @@
 //! Serves the methods of one gRPC service. `build.rs` generates the code that registers them.
 //!
 //! tonic does the framing, the limits and the statuses, as it does under its own generated servers.
-//! Those would take a quarter of the time that `atoll-service` needs to compile, for two reasons:
+//! Those would make the gateways much slower to compile, for two reasons:
 //!
 //! - They instantiate tonic for the message types of each method. Here all methods that take one
 //!   message share one instance, which sees only bytes and boxed messages.

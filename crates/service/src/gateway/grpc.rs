@@ -18,9 +18,7 @@ use atoll_gateway_etcd::Etcd;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::job::results_folder;
-use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::limits::WireLimits;
-use atoll_transport::stub::v1 as stub;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -79,7 +77,7 @@ pub(super) fn serve(
     let clients = ctx.health.clients.clone();
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let mut services = etcd.services();
-    services.extend(atoll_services(&atoll, config.message_bytes_max));
+    services.extend(atoll.grpc_services());
     let router = Routes::new(health).into_axum_router().merge(reflection::routes()).merge(site);
     let routes = router.fallback(atoll_gateway_etcd::http::not_found).into();
     let service = Service::new(services, routes, flight, handled, access, etcd.json_bytes_max());
@@ -87,23 +85,7 @@ pub(super) fn serve(
     peer_port.open(&service);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls, clients);
-    atoll_gateway::serving::serve(limits, incoming, service, stop)
-}
-
-fn atoll_services(atoll: &Arc<Services>, bytes_max: usize) -> Vec<GrpcService> {
-    let limited = [
-        stub::session_server::service(atoll.clone()).response_bytes_max(bytes_max),
-        stub::kv_server::service(atoll.clone()).response_bytes_max(bytes_max),
-        stub::coordination_server::service(atoll.clone()).response_bytes_max(bytes_max),
-        stub::streams_server::service(atoll.clone()).response_bytes_max(bytes_max),
-        stub::snapshots_server::service(atoll.clone()),
-        stub::subjects_server::service(atoll.clone()),
-        stub::auth_server::service(atoll.clone()),
-        stub::admin_server::service(atoll.clone()),
-        stub::jobs_server::service(atoll.clone()),
-    ];
-    let limited = limited.into_iter().map(|service| service.request_bytes_max(bytes_max));
-    limited.chain([stub::diagnostics_server::service(atoll.clone())]).collect()
+    atoll_gateway::serving::serve(limits, Box::pin(incoming), service, stop)
 }
 
 fn wire_limits(config: &NodeConfig) -> WireLimits {
