@@ -16,7 +16,7 @@ use atoll_gateway::site::Site;
 use atoll_gateway_atoll::Services;
 use atoll_gateway_etcd::Etcd;
 use atoll_runtime::config::NodeConfig;
-use atoll_runtime::driver::NodeContext;
+use atoll_runtime::driver::{InProcessEndpoint, NodeContext};
 use atoll_runtime::job::results_folder;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
@@ -26,7 +26,6 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::in_process_endpoint::InProcessEndpoint;
 use crate::tasks::Tasks;
 
 /// Service names for gRPC health checks. The empty name means the whole node.

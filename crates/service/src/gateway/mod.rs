@@ -7,7 +7,6 @@ pub(crate) mod console;
 mod grpc;
 mod health_metrics;
 pub(crate) mod http;
-mod in_process_endpoint;
 pub(crate) mod metrics;
 mod nats_listeners;
 

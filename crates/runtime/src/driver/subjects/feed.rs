@@ -17,6 +17,7 @@ use atoll_cluster::quota::is_delete_marker;
 use atoll_cluster::subjects::{Headers, Message, SUBJECT_BYTES_MAX};
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -156,16 +157,20 @@ impl Subjects {
     }
 
     /// Appends queued messages to their streams, until it is dropped.
-    pub async fn feed_streams(self: Arc<Self>, client: Client) {
-        let mut tasks = JoinSet::new();
-        loop {
-            while tasks.try_join_next().is_some() {}
-            for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
-                let feed = feed.run(self.clone(), client.clone());
-                spawn_in(&mut tasks, Scope::Shared("the feed of a stream"), feed);
+    ///
+    /// The future is boxed, so that it is compiled in this crate, which is optimized for speed.
+    pub fn feed_streams(self: Arc<Self>, client: Client) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tasks = JoinSet::new();
+            loop {
+                while tasks.try_join_next().is_some() {}
+                for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
+                    let feed = feed.run(self.clone(), client.clone());
+                    spawn_in(&mut tasks, Scope::Shared("the feed of a stream"), feed);
+                }
+                self.feeds.added.notified().await;
             }
-            self.feeds.added.notified().await;
-        }
+        })
     }
 }
 

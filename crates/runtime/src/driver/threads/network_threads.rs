@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -47,6 +48,13 @@ impl NetworkThreads {
     /// batches better: all responses of a turn are buffered before their connection sends them.
     /// The multi-thread scheduler would run a connection as soon as its first response arrives.
     pub fn run<T>(threads: usize, main: impl Future<Output = T>) -> std::io::Result<T> {
+        let mut result = None;
+        Self::run_boxed(threads, Box::pin(async { result = Some(main.await) }))?;
+        Ok(result.expect("main has ended"))
+    }
+
+    /// Not generic, so that the scheduler's loop is compiled once, and in this crate.
+    fn run_boxed(threads: usize, main: LocalBoxFuture<'_, ()>) -> std::io::Result<()> {
         let (sender, mut queue) = mpsc::channel(1);
         let this = Arc::new(Self {
             runtime: OnceLock::new(),
@@ -79,7 +87,7 @@ impl NetworkThreads {
                 }
             }));
             match next {
-                Ok(result) => return Ok(result.expect("the set has one future")),
+                Ok(_) => return Ok(()),
                 Err((turn, held)) => (after, permit) = (Some(turn()), Some(held)),
             }
         }

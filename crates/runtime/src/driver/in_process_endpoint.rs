@@ -7,12 +7,16 @@ use atoll_base::{Failure, ShardId, Time};
 use atoll_client::link::{Answers, InProcessNode};
 use atoll_client::observer::as_reply;
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
-use atoll_runtime::driver::{Attached, NodeContext, WatchCredit, observe};
-use atoll_runtime::mutex::lock;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
-pub(super) struct InProcessEndpoint {
+use super::metrics::node_metrics::observe;
+use super::node_context::{NodeContext, WatchCredit};
+use super::queues::response_router::Attached;
+use crate::mutex::lock;
+
+/// Passes the calls of a client in the node's process to the lanes.
+pub struct InProcessEndpoint {
     ctx: Arc<NodeContext>,
     /// Watches and their shards, by call.
     watches: Arc<Mutex<Watches>>,
@@ -21,7 +25,8 @@ pub(super) struct InProcessEndpoint {
 type Watches = BTreeMap<(CallerId, u64), ShardId>;
 
 impl InProcessEndpoint {
-    pub(super) fn new(ctx: Arc<NodeContext>) -> Self {
+    /// Creates the endpoint of a node.
+    pub fn new(ctx: Arc<NodeContext>) -> Self {
         Self { ctx, watches: Arc::default() }
     }
 }
