@@ -36,6 +36,11 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit of a request's headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
+/// A connection with or without TLS. With one type for both, hyper's server is compiled once.
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
 /// The monitoring routes.
 pub(super) fn routes(site: Arc<Site>) -> Router {
     Router::new()
@@ -69,21 +74,19 @@ async fn begin(stream: TcpStream, tls: Option<Tls>, router: Router, stop: watch:
         {
             tls
         }
-        _ => return serve_connection(stream, router(TlsIdentity::Plain), stop).await,
+        _ => return serve_connection(Box::new(stream), router(TlsIdentity::Plain), stop).await,
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, tls.accept(stream, Callers::Http)).await {
-        Ok(Ok((stream, identity))) => serve_connection(stream, router(identity), stop).await,
+        Ok(Ok((stream, identity))) => {
+            serve_connection(Box::new(stream), router(identity), stop).await
+        }
         Ok(Err(error)) => tracing::debug!(%error, "an http connection was refused"),
         Err(_) => {}
     }
 }
 
 /// Serves a connection until it closes, reaches its maximum age, or the node stops.
-async fn serve_connection(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    router: Router,
-    stop: watch::Receiver<bool>,
-) {
+async fn serve_connection(stream: Box<dyn Socket>, router: Router, stop: watch::Receiver<bool>) {
     let connection = http1::Builder::new()
         // A copy of a response would not count against the memory for responses.
         .writev(true)
