@@ -10,6 +10,7 @@ use atoll_base::{Code, Failure};
 use atoll_client_lite::Client;
 use atoll_transport::stub::v1::diagnostics_client::DiagnosticsClient;
 use atoll_wire::v1 as pb;
+use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -31,14 +32,7 @@ pub async fn inspect_node(
     request: pb::InspectRequest,
 ) -> Result<pb::InspectResponse, Failure> {
     let request = pb::InspectRequest { local: true, ..request };
-    call(
-        client,
-        address,
-        NODE_TIMEOUT,
-        request,
-        |mut stub, it| async move { stub.inspect(it).await },
-    )
-    .await
+    send_inspect(client, address, NODE_TIMEOUT, request).await
 }
 
 /// Asks for the records of all nodes.
@@ -51,8 +45,7 @@ pub async fn inspect(
 ) -> Result<pb::InspectResponse, Failure> {
     let mut result = Err(Failure::new(Code::Unreachable, "the client has no endpoint"));
     for address in client.responsive_endpoints_first() {
-        let send = |mut stub: Stub, it| async move { stub.inspect(it).await };
-        result = call(client, &address, NODE_TIMEOUT * 3, request.clone(), send).await;
+        result = send_inspect(client, &address, NODE_TIMEOUT * 3, request.clone()).await;
         // A node of an older build refuses the unknown method, and the next one may be newer.
         if !result.as_ref().is_err_and(|failure| failure.code != Code::InvalidArgument) {
             break;
@@ -78,6 +71,17 @@ pub async fn close_client(
 }
 
 type Stub = DiagnosticsClient<Channel>;
+
+/// Boxed, so that only this crate compiles it.
+fn send_inspect<'a>(
+    client: &'a Client,
+    address: &'a str,
+    timeout: Duration,
+    request: pb::InspectRequest,
+) -> BoxFuture<'a, Result<pb::InspectResponse, Failure>> {
+    let send = |mut stub: Stub, it| async move { stub.inspect(it).await };
+    Box::pin(call(client, address, timeout, request, send))
+}
 
 async fn call<M: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
     client: &Client,

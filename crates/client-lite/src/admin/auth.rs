@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::auth::{Auth, AuthChange, AuthMode, MODE_KEY, Secret};
 use atoll_cluster::plan::Change;
 use atoll_cluster::{Consistency, RequestBody};
@@ -148,18 +149,21 @@ impl Client {
         Ok(self.change_auth(&AuthChange::Import { records: records.to_vec() }).await?.records)
     }
 
-    async fn await_auth(&self, revision: Revision) -> AuthResponse {
-        let (nodes, mut response) = (self.known_nodes(), AuthResponse::default());
-        let modes = nodes.iter().map(|node| self.auth_mode_at(&node.client_address, revision));
-        for (node, mode) in
-            nodes.iter().zip(join_all(modes.map(|it| timeout(APPLY_TIMEOUT, it))).await)
-        {
-            match mode {
-                Ok(Ok(_)) => response.applied.push(node.id),
-                _ => response.pending.push(node.id),
+    /// Boxed, so that only this crate compiles it.
+    fn await_auth(&self, revision: Revision) -> BoxFuture<'_, AuthResponse> {
+        Box::pin(async move {
+            let (nodes, mut response) = (self.known_nodes(), AuthResponse::default());
+            let modes = nodes.iter().map(|node| self.auth_mode_at(&node.client_address, revision));
+            for (node, mode) in
+                nodes.iter().zip(join_all(modes.map(|it| timeout(APPLY_TIMEOUT, it))).await)
+            {
+                match mode {
+                    Ok(Ok(_)) => response.applied.push(node.id),
+                    _ => response.pending.push(node.id),
+                }
             }
-        }
-        response
+            response
+        })
     }
 
     /// Returns a node's mode once it has applied the change of `revision`.

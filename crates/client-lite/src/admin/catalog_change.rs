@@ -11,6 +11,7 @@ use atoll_base::{
     Sequence, ShardId,
 };
 use atoll_client_connection::ids::random;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
 use atoll_cluster::plan::Change;
@@ -115,7 +116,7 @@ impl Client {
     ) -> Result<Committed, Failure> {
         replan(deadline, || async {
             loop {
-                match Box::pin(self.attempt_change(change, deadline)).await {
+                match self.attempt_change(change, deadline).await {
                     Err(failure)
                         if failure.happened == Happened::No
                             && failure.retry != Retry::Never
@@ -130,31 +131,34 @@ impl Client {
         .await
     }
 
-    async fn attempt_change(
-        &self,
-        change: &Change,
+    /// Boxed, so that only this crate compiles it.
+    fn attempt_change<'a>(
+        &'a self,
+        change: &'a Change,
         deadline: Instant,
-    ) -> Result<Option<Committed>, Failure> {
-        let inner = self.inner();
-        if let Some(wire) = encode_change(change.clone())
-            && let Some(channel) = self.planning_node(deadline).await?
-        {
-            let id = TxnId { client: ClientId(random()), sequence: Sequence(1) };
-            return match self.send_change(&channel, id, wire, deadline).await {
-                Err(failure) if failure.happened == Happened::Maybe => {
-                    self.outcome_of(change, id, deadline).await
-                }
-                result => result,
-            };
-        }
-        if let Change::Users(_) = change {
-            self.check_reads_users().await?;
-        }
-        let down = self.nodes_to_avoid(change).await;
-        inner.newest_map(deadline).await?;
-        let (txn, has_more) = change.plan_avoiding(&inner.map.load().catalog, &down)?;
-        let reply = inner.command(SYSTEM, Op::Txn(txn), deadline).await?.reply;
-        Ok(committed(reply)?.map(|done| Committed { has_more, ..done }))
+    ) -> BoxFuture<'a, Result<Option<Committed>, Failure>> {
+        Box::pin(async move {
+            let inner = self.inner();
+            if let Some(wire) = encode_change(change.clone())
+                && let Some(channel) = self.planning_node(deadline).await?
+            {
+                let id = TxnId { client: ClientId(random()), sequence: Sequence(1) };
+                return match self.send_change(&channel, id, wire, deadline).await {
+                    Err(failure) if failure.happened == Happened::Maybe => {
+                        self.outcome_of(change, id, deadline).await
+                    }
+                    result => result,
+                };
+            }
+            if let Change::Users(_) = change {
+                self.check_reads_users().await?;
+            }
+            let down = self.nodes_to_avoid(change).await;
+            inner.newest_map(deadline).await?;
+            let (txn, has_more) = change.plan_avoiding(&inner.map.load().catalog, &down)?;
+            let reply = inner.command(SYSTEM, Op::Txn(txn), deadline).await?.reply;
+            Ok(committed(reply)?.map(|done| Committed { has_more, ..done }))
+        })
     }
 
     /// The nodes that the new shards of a change should avoid: they don't respond, and this

@@ -14,6 +14,7 @@ use atoll_backup_files::manifest::{
 use atoll_base::ordkey::successor;
 use atoll_base::{Feature, KeyspaceId};
 use atoll_client_connection::clock;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::Catalog;
 
 use super::changes::{self, Interval};
@@ -50,7 +51,16 @@ pub enum Interrupted {
 /// that are older than the first attempt, so each further attempt has fewer. A schedule's backup
 /// also starts over without a keyspace that has become unavailable. A continued backup starts over
 /// when it meets damage, because its snapshot keeps a damaged value that was overwritten since.
-pub(super) async fn create(
+///
+/// Boxed, so that only this crate compiles it.
+pub(super) fn create(
+    transfer: &Backup,
+    interrupted: Interrupted,
+) -> BoxFuture<'_, Result<Manifest, BackupError>> {
+    Box::pin(attempt_until_done(transfer, interrupted))
+}
+
+async fn attempt_until_done(
     transfer: &Backup,
     interrupted: Interrupted,
 ) -> Result<Manifest, BackupError> {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{Expiries, KeyEnd, KeyValue, RangeQuery};
 use atoll_base::{Code, Failure, LeaseId, ShardId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::{Consistency, Include, RequestBody};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -84,33 +85,38 @@ impl ExpiryTimes {
     }
 
     /// Replaces the times by those of a new page. Costs a request for each new lease.
-    pub(crate) async fn read_page(
-        &mut self,
-        keyspace: &Keyspace,
-        (shard, kvs): (ShardId, &[KeyValue]),
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(crate) fn read_page<'a>(
+        &'a mut self,
+        keyspace: &'a Keyspace,
+        (shard, kvs): (ShardId, &'a [KeyValue]),
         stored: Expiries,
         consistency: Consistency,
-    ) -> Result<(), Failure> {
-        let stored = stored.into_iter();
-        self.keys =
-            stored.map(|(key, at)| (key, UNIX_EPOCH + Duration::from_millis(at.0))).collect();
-        if self.leases.len() > LEASES_MAX {
-            self.leases.clear();
-        }
-        if self.skips_leases || consistency != Consistency::Linearizable {
-            return Ok(());
-        }
-        let leased: Vec<_> =
-            kvs.iter().filter_map(|kv| Some(((shard, kv.lease?), kv.key.clone()))).collect();
-        let mut unknown: BTreeMap<_, _> =
-            leased.iter().filter(|(id, _)| !self.leases.contains_key(id)).cloned().collect();
-        while !unknown.is_empty() {
-            let some = std::iter::from_fn(|| unknown.pop_first()).take(REQUESTS_AT_ONCE);
-            let ends = try_join_all(some.map(|((_, id), key)| end_of(keyspace, key, id))).await?;
-            self.leases.extend(ends.into_iter().map(|(id, end)| ((shard, id), end)));
-        }
-        self.keys.extend(leased.into_iter().map(|(id, key)| (key, self.leases[&id])));
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let stored = stored.into_iter();
+            self.keys =
+                stored.map(|(key, at)| (key, UNIX_EPOCH + Duration::from_millis(at.0))).collect();
+            if self.leases.len() > LEASES_MAX {
+                self.leases.clear();
+            }
+            if self.skips_leases || consistency != Consistency::Linearizable {
+                return Ok(());
+            }
+            let leased: Vec<_> =
+                kvs.iter().filter_map(|kv| Some(((shard, kv.lease?), kv.key.clone()))).collect();
+            let mut unknown: BTreeMap<_, _> =
+                leased.iter().filter(|(id, _)| !self.leases.contains_key(id)).cloned().collect();
+            while !unknown.is_empty() {
+                let some = std::iter::from_fn(|| unknown.pop_first()).take(REQUESTS_AT_ONCE);
+                let ends =
+                    try_join_all(some.map(|((_, id), key)| end_of(keyspace, key, id))).await?;
+                self.leases.extend(ends.into_iter().map(|(id, end)| ((shard, id), end)));
+            }
+            self.keys.extend(leased.into_iter().map(|(id, key)| (key, self.leases[&id])));
+            Ok(())
+        })
     }
 }
 

@@ -408,7 +408,7 @@ impl Scan {
         stored: Expiries,
     ) -> Result<(), Failure> {
         let Some(times) = &mut self.expiry else { return Ok(()) };
-        Box::pin(times.read_page(&self.keyspace, page, stored, self.consistency)).await
+        times.read_page(&self.keyspace, page, stored, self.consistency).await
     }
 
     pub(crate) fn request(&self, query: RangeQuery, consistency: Consistency) -> RequestBody {

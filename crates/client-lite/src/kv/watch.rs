@@ -240,12 +240,17 @@ impl WatchBuilder {
     pub async fn start(self) -> Result<Watch, Failure> {
         let deadline = self.keyspace.deadline();
         loop {
-            match self.try_start(deadline).await {
+            match self.try_start_boxed(deadline).await {
                 // A shard was split meanwhile.
                 Err(failure) if failure.code == Code::StaleEpoch && Instant::now() < deadline => {}
                 started => return started,
             }
         }
+    }
+
+    /// Boxed, so that only this crate compiles it.
+    fn try_start_boxed(&self, deadline: Instant) -> BoxFuture<'_, Result<Watch, Failure>> {
+        Box::pin(self.try_start(deadline))
     }
 
     async fn try_start(&self, deadline: Instant) -> Result<Watch, Failure> {

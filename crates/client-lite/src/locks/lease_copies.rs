@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_api::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, LeaseId, Revision};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::Call;
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
@@ -308,15 +309,32 @@ impl Inner {
         if following.is_empty() {
             return;
         }
-        let mut requests = Vec::new();
-        for key in following.into_iter().chain([first.clone()]) {
-            let (at, body) = (PartKey { keyspace, key }, body.clone());
-            requests.push(async move {
-                let response = self.read(destination(&body, &at), body, deadline).await;
-                ((at.key, leases.clone()), response.map(|(_, body)| body))
-            });
-        }
-        walk.early = fan_out(requests).await.into_iter().collect();
+        let keys = following.into_iter().chain([first.clone()]);
+        let parts = keys.map(|key| PartKey { keyspace, key }).collect();
+        let responses = self.read_each(parts, body, deadline).await.into_iter();
+        walk.early = responses.map(|(key, response)| ((key, leases.clone()), response)).collect();
+    }
+
+    /// Sends a request to the shards of all these keys.
+    ///
+    /// Boxed, so that only this crate compiles it.
+    fn read_each(
+        &self,
+        parts: Vec<PartKey>,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Vec<(Bytes, Result<ResponseBody, Failure>)>> {
+        Box::pin(async move {
+            let mut requests = Vec::new();
+            for at in parts {
+                let body = body.clone();
+                requests.push(async move {
+                    let response = self.read(destination(&body, &at), body, deadline).await;
+                    (at.key, response.map(|(_, body)| body))
+                });
+            }
+            fan_out(requests).await
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use atoll_api::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId, ShardId};
 use atoll_client_connection::clock::millis;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::lease_walk::grants_in_all_shards;
 use atoll_cluster::{Include, RequestBody};
 use bytes::Bytes;
@@ -73,33 +74,39 @@ impl Grant<'_> {
         self.send(FIRST_KEY, op).await.map(|(id, ttl, _)| (id, ttl))
     }
 
-    async fn in_all_shards(&self, chosen: Option<LeaseId>) -> Result<(LeaseId, Duration), Failure> {
-        if let Some(id) = chosen {
-            self.check_unused(id).await?;
-        }
-        let mut restarts = 0;
-        loop {
-            let started = Instant::now();
-            let (id, ttl, end) = match self.copy(chosen, Bytes::new()).await {
-                Ok((id, ttl, None)) => return Ok((id, ttl)),
-                // The shard's leader has not seen the upgrade to format 2 yet.
-                Err(failure) if failure.code == Code::PreconditionFailed => {
-                    return self.in_first_shard(chosen).await;
+    /// Boxed, so that only this crate compiles it.
+    fn in_all_shards(
+        &self,
+        chosen: Option<LeaseId>,
+    ) -> BoxFuture<'_, Result<(LeaseId, Duration), Failure>> {
+        Box::pin(async move {
+            if let Some(id) = chosen {
+                self.check_unused(id).await?;
+            }
+            let mut restarts = 0;
+            loop {
+                let started = Instant::now();
+                let (id, ttl, end) = match self.copy(chosen, Bytes::new()).await {
+                    Ok((id, ttl, None)) => return Ok((id, ttl)),
+                    // The shard's leader has not seen the upgrade to format 2 yet.
+                    Err(failure) if failure.code == Code::PreconditionFailed => {
+                        return self.in_first_shard(chosen).await;
+                    }
+                    other => other?,
+                };
+                let mut granted = vec![KeyRange { start: Bytes::new(), end: end.clone() }];
+                let Err(failure) = self.complete(id, end, &mut granted).await else {
+                    return Ok((id, ttl));
+                };
+                if !self.roll_back(id, granted, ttl.saturating_sub(started.elapsed())).await {
+                    return Err(failure.with_happened(Happened::Maybe));
                 }
-                other => other?,
-            };
-            let mut granted = vec![KeyRange { start: Bytes::new(), end: end.clone() }];
-            let Err(failure) = self.complete(id, end, &mut granted).await else {
-                return Ok((id, ttl));
-            };
-            if !self.roll_back(id, granted, ttl.saturating_sub(started.elapsed())).await {
-                return Err(failure.with_happened(Happened::Maybe));
+                if failure.code != Code::PreconditionFailed || restarts == RESTARTS_MAX {
+                    return Err(failure);
+                }
+                restarts += 1;
             }
-            if failure.code != Code::PreconditionFailed || restarts == RESTARTS_MAX {
-                return Err(failure);
-            }
-            restarts += 1;
-        }
+        })
     }
 
     /// Refuses an id that a later shard uses, whose lease would be mistaken for a copy.

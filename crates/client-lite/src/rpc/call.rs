@@ -404,23 +404,27 @@ impl Inner {
     }
 
     /// Waits until the watcher has read the latest catalog, at most until the deadline.
-    pub(crate) async fn refresh_map(&self, deadline: Instant) -> Result<(), Failure> {
-        let ticket = self.refreshes.fetch_add(1, Ordering::AcqRel) + 1;
-        self.refresh.notify_one();
-        let mut outcome = self.outcome.clone();
-        let served = outcome.wait_for(|o| o.served >= ticket);
-        let late = || {
-            let text = "deadline passed while the shard map was fetched";
-            Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No)
-        };
-        let served = tokio::time::timeout_at(deadline, served).await.map_err(|_| late())?;
-        match served {
-            Ok(outcome) => outcome
-                .failure
-                .clone()
-                .map_or(Ok(()), |failure| Err(failure.with_happened(Happened::No))),
-            Err(_) => Err(Failure::new(Code::ShuttingDown, "the client was closed")),
-        }
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(crate) fn refresh_map(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let ticket = self.refreshes.fetch_add(1, Ordering::AcqRel) + 1;
+            self.refresh.notify_one();
+            let mut outcome = self.outcome.clone();
+            let served = outcome.wait_for(|o| o.served >= ticket);
+            let late = || {
+                let text = "deadline passed while the shard map was fetched";
+                Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No)
+            };
+            let served = tokio::time::timeout_at(deadline, served).await.map_err(|_| late())?;
+            match served {
+                Ok(outcome) => outcome
+                    .failure
+                    .clone()
+                    .map_or(Ok(()), |failure| Err(failure.with_happened(Happened::No))),
+                Err(_) => Err(Failure::new(Code::ShuttingDown, "the client was closed")),
+            }
+        })
     }
 
     /// As `refresh_map`, but waits until the deadline for an election, a starting node or a
@@ -462,32 +466,41 @@ impl Inner {
         retries
     }
 
-    async fn follow(&self, next: Next, route: &Route, deadline: Instant) -> Result<(), Failure> {
-        let Next { target, leader, wait, end, .. } = next;
-        tracing::trace!(shard = %route.shard, node = %route.node, ?wait, ?target, ?end, "retry");
-        // A hint without an address would send the next attempt to the first voter again.
-        let has_address = |node: &NodeId| self.map.load().node(*node).is_ok();
-        match target {
-            Target::Same => {}
-            Target::Node(node) if has_address(&node) => route.state.learn_leader(Some(node)),
-            Target::Node(_) | Target::Another => route.state.learn_leader(self.another(route)),
-            Target::Refreshed => {
-                route.child.iter().for_each(|child| child.leave_parent());
-                let soon = deadline.min(Instant::now() + Duration::from_secs(1));
-                if self.refresh_map(soon).await.is_err() {
-                    // Without a newer map, only the leader may serve the request.
-                    route
-                        .state
-                        .learn_leader(leader.filter(has_address).or_else(|| self.another(route)));
-                } else if route.state.leader() == Some(route.node) {
-                    route.state.learn_leader(None);
+    /// Prepares the next attempt. Boxed, so that only this crate compiles it.
+    fn follow<'a>(
+        &'a self,
+        next: Next,
+        route: &'a Route,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let Next { target, leader, wait, end, .. } = next;
+            let Route { shard, node, .. } = route;
+            tracing::trace!(%shard, %node, ?wait, ?target, ?end, "retry");
+            // A hint without an address would send the next attempt to the first voter again.
+            let has_address = |node: &NodeId| self.map.load().node(*node).is_ok();
+            match target {
+                Target::Same => {}
+                Target::Node(node) if has_address(&node) => route.state.learn_leader(Some(node)),
+                Target::Node(_) | Target::Another => route.state.learn_leader(self.another(route)),
+                Target::Refreshed => {
+                    route.child.iter().for_each(|child| child.leave_parent());
+                    let soon = deadline.min(Instant::now() + Duration::from_secs(1));
+                    if self.refresh_map(soon).await.is_err() {
+                        // Without a newer map, only the leader may serve the request.
+                        route.state.learn_leader(
+                            leader.filter(has_address).or_else(|| self.another(route)),
+                        );
+                    } else if route.state.leader() == Some(route.node) {
+                        route.state.learn_leader(None);
+                    }
                 }
             }
-        }
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-        }
-        end.map_or(Ok(()), Err)
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+            end.map_or(Ok(()), Err)
+        })
     }
 
     /// The next replica to try, or the one that a concurrent call has already switched to.

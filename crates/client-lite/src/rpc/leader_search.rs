@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, ShardId, Time};
+use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
 use atoll_cluster::routing::LeaderSearch;
 use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
@@ -32,7 +33,7 @@ impl Inner {
         let other_leader = async {
             loop {
                 stream.silence().await;
-                if let Some(leader) = Box::pin(self.other_leader(route)).await {
+                if let Some(leader) = self.other_leader(route).await {
                     return leader;
                 }
             }
@@ -47,12 +48,15 @@ impl Inner {
         }
     }
 
-    async fn other_leader(&self, route: &Route) -> Option<NodeId> {
-        if route.protocol.is_hashed() {
-            return None;
-        }
-        let leader = timeout(SEARCH_MAX, self.shared_search(route)).await.ok()??;
-        (leader != route.node).then_some(leader)
+    /// Boxed, so that only this crate compiles the search.
+    fn other_leader<'a>(&'a self, route: &'a Route) -> BoxFuture<'a, Option<NodeId>> {
+        Box::pin(async move {
+            if route.protocol.is_hashed() {
+                return None;
+            }
+            let leader = timeout(SEARCH_MAX, self.shared_search(route)).await.ok()??;
+            (leader != route.node).then_some(leader)
+        })
     }
 
     /// The status of a node's replica, if it has one and responds in time.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use atoll_api::refusal::Refusal;
 use atoll_api::{JoinOp, StreamOp, StreamReply, Worker};
 use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::observer::CallMemory;
 use atoll_cluster::catalog::partitions::Partitions;
 use bytes::Bytes;
@@ -137,47 +138,50 @@ impl ConsumerBuilder {
         self.stream.routed(|record| self.join_parts(record)).await
     }
 
-    async fn join_parts(&self, record: Option<Partitions>) -> Result<Consumer, Failure> {
-        let (builders, bytes_max) = match &record {
-            Some(record) => (self.divide(record)?, READ_AHEAD_BYTES_MAX as usize),
-            None if self.position == StreamPosition::default() => {
-                (vec![self.clone()], Semaphore::MAX_PERMITS)
-            }
-            None => {
-                self.stream.own_counts().await?;
-                self.position.check(0, None).map(|()| (Vec::new(), 0))?
-            }
-        };
-        let messages = self.prefetch.clamp(1, PREFETCH_MAX) as usize;
-        let (sender, receiver) = mpsc::channel(messages.max(builders.len()));
-        let (sender, bytes) = (&sender, &Arc::new(Semaphore::new(bytes_max)));
-        let away_since = &AwaySince::now();
-        let join = |(at, builder): (u32, Self)| async move {
-            let client_closed = builder.stream.keyspace.client().register_worker();
-            let membership = builder.join().await?;
-            let (ack_task, acks) = AckTask::spawn(builder.stream.clone());
-            let (sender, bytes, away_since) =
-                (sender.clone(), Arc::clone(bytes), away_since.clone());
-            let (stop, stopped) = oneshot::channel();
-            let memory = CallMemory::current();
-            let poller = Poller { builder, at, sender, bytes, memory, away_since };
-            let task = tokio::spawn(poller.run(membership, ack_task, (stopped, client_closed)));
-            Ok::<_, Failure>(Member { acks, stop, task })
-        };
-        let members = join_all((0..).zip(builders).map(join)).await;
-        // After a failure, those that have joined leave when they are dropped.
-        let members = members.into_iter().collect::<Result<_, _>>()?;
-        let name = self.stream.name.clone();
-        Ok(Consumer {
-            name,
-            has_partitions: record.is_some(),
-            members,
-            receiver: Turns::new(receiver, record.as_ref().map_or(1, |it| it.count)),
-            bytes: (Arc::clone(bytes), bytes_max),
-            first: None,
-            away_since: away_since.clone(),
-            isolation: Isolation::new(self.ttl),
-            has_failed: false,
+    /// Boxed, so that only this crate compiles it.
+    fn join_parts(&self, record: Option<Partitions>) -> BoxFuture<'_, Result<Consumer, Failure>> {
+        Box::pin(async move {
+            let (builders, bytes_max) = match &record {
+                Some(record) => (self.divide(record)?, READ_AHEAD_BYTES_MAX as usize),
+                None if self.position == StreamPosition::default() => {
+                    (vec![self.clone()], Semaphore::MAX_PERMITS)
+                }
+                None => {
+                    self.stream.own_counts().await?;
+                    self.position.check(0, None).map(|()| (Vec::new(), 0))?
+                }
+            };
+            let messages = self.prefetch.clamp(1, PREFETCH_MAX) as usize;
+            let (sender, receiver) = mpsc::channel(messages.max(builders.len()));
+            let (sender, bytes) = (&sender, &Arc::new(Semaphore::new(bytes_max)));
+            let away_since = &AwaySince::now();
+            let join = |(at, builder): (u32, Self)| async move {
+                let client_closed = builder.stream.keyspace.client().register_worker();
+                let membership = builder.join().await?;
+                let (ack_task, acks) = AckTask::spawn(builder.stream.clone());
+                let (sender, bytes, away_since) =
+                    (sender.clone(), Arc::clone(bytes), away_since.clone());
+                let (stop, stopped) = oneshot::channel();
+                let memory = CallMemory::current();
+                let poller = Poller { builder, at, sender, bytes, memory, away_since };
+                let task = tokio::spawn(poller.run(membership, ack_task, (stopped, client_closed)));
+                Ok::<_, Failure>(Member { acks, stop, task })
+            };
+            let members = join_all((0..).zip(builders).map(join)).await;
+            // After a failure, those that have joined leave when they are dropped.
+            let members = members.into_iter().collect::<Result<_, _>>()?;
+            let name = self.stream.name.clone();
+            Ok(Consumer {
+                name,
+                has_partitions: record.is_some(),
+                members,
+                receiver: Turns::new(receiver, record.as_ref().map_or(1, |it| it.count)),
+                bytes: (Arc::clone(bytes), bytes_max),
+                first: None,
+                away_since: away_since.clone(),
+                isolation: Isolation::new(self.ttl),
+                has_failed: false,
+            })
         })
     }
 

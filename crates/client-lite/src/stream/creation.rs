@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_api::refusal::Refusal;
 use atoll_api::{StreamOp, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, Happened, Retry};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::plan::partitions as plan;
@@ -197,29 +198,36 @@ impl Stream {
     }
 
     /// Deletes all partitions in one transaction.
-    pub(super) async fn delete_partitioned(&self, record: &Partitions) -> Result<(), Failure> {
-        if is_dead_letters(&self.name) {
-            let (name, home) = (self.name.escape_ascii(), record.stream.escape_ascii());
-            return Err(Failure::new(
-                Code::InvalidArgument,
-                format!("{name} is deleted with {home}"),
-            ));
-        }
-        let keyspace = self.keyspace.name().to_owned();
-        let request = &pb::StreamDeleteRequest { keyspace, stream: self.name.clone() };
-        let credentials = &self.keyspace.inner().links.credentials();
-        let send = |channel: Channel| async move {
-            let call = credentials.call(&channel, |token| async {
-                StreamsClient::new(channel.clone()).delete(token.request(request.clone())).await
-            });
-            call.await.map(drop)
-        };
-        if self.ask_node(send).await? {
-            return Ok(());
-        }
-        let client = &self.keyspace.client;
-        client.await_resolved(&[&record.keyspace_name()]).await;
-        client.change_stream(record, |it| plan::delete(it, record)).await
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(super) fn delete_partitioned<'a>(
+        &'a self,
+        record: &'a Partitions,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            if is_dead_letters(&self.name) {
+                let (name, home) = (self.name.escape_ascii(), record.stream.escape_ascii());
+                return Err(Failure::new(
+                    Code::InvalidArgument,
+                    format!("{name} is deleted with {home}"),
+                ));
+            }
+            let keyspace = self.keyspace.name().to_owned();
+            let request = &pb::StreamDeleteRequest { keyspace, stream: self.name.clone() };
+            let credentials = &self.keyspace.inner().links.credentials();
+            let send = |channel: Channel| async move {
+                let call = credentials.call(&channel, |token| async {
+                    StreamsClient::new(channel.clone()).delete(token.request(request.clone())).await
+                });
+                call.await.map(drop)
+            };
+            if self.ask_node(send).await? {
+                return Ok(());
+            }
+            let client = &self.keyspace.client;
+            client.await_resolved(&[&record.keyspace_name()]).await;
+            client.change_stream(record, |it| plan::delete(it, record)).await
+        })
     }
 
     /// Has a node make a change. Returns false if this client is to make it.

@@ -272,7 +272,7 @@ impl Stream {
         if let Some(record) = self.record()
             && (is_visible || self.own_counts().await.as_ref().is_err_and(partitions::is_missing))
         {
-            return Box::pin(self.delete_partitioned(&record)).await;
+            return self.delete_partitioned(&record).await;
         }
         if self.keyspace.inner().map.load().catalog.stream_in(&self.keyspace.name).is_some() {
             let text = format!("partition {} is deleted with its stream", self.name.escape_ascii());

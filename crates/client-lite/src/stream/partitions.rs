@@ -12,6 +12,7 @@ use atoll_api::{
 };
 use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
 use atoll_client_connection::ids::random;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::catalog::partitions::{Partitions, partition_of};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -194,7 +195,7 @@ impl Stream {
             Err(failure) if is_missing(&failure) => failure,
             done => return done,
         };
-        match Box::pin(self.confirmed()).await {
+        match self.confirmed().await {
             now if now == known => Err(failure),
             now => Box::pin(call(now)).await,
         }
@@ -212,11 +213,15 @@ impl Stream {
     }
 
     /// As [`Stream::known`], after updating the copy if the catalog has another record.
-    pub(super) async fn confirmed(&self) -> Option<Partitions> {
-        if let Err(failure) = self.confirm().await {
-            tracing::debug!(%failure, "the record of a stream was not read");
-        }
-        self.known()
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(super) fn confirmed(&self) -> BoxFuture<'_, Option<Partitions>> {
+        Box::pin(async move {
+            if let Err(failure) = self.confirm().await {
+                tracing::debug!(%failure, "the record of a stream was not read");
+            }
+            self.known()
+        })
     }
 
     async fn confirm(&self) -> Result<(), Failure> {

@@ -43,8 +43,7 @@ async fn publish_in_turn(
     match send(stream, message.clone(), turn, deadline).await {
         // The stream was created again or restored, with other partitions.
         Err(failure)
-            if is_missing(&failure)
-                && Box::pin(stream.confirmed()).await.as_ref() != Some(&known) =>
+            if is_missing(&failure) && stream.confirmed().await.as_ref() != Some(&known) =>
         {
             send(stream, message, turn, deadline).await
         }
@@ -91,7 +90,7 @@ async fn publish_queue(stream: Stream, name: Name) {
         let result =
             stream.until(deadline).append(batch.iter().map(|it| it.0.clone()).collect()).await;
         if result.as_ref().is_err_and(is_missing)
-            && let Some(record) = Box::pin(stream.confirmed()).await
+            && let Some(record) = stream.confirmed().await
         {
             forward(&stream, &record, batch);
             continue;

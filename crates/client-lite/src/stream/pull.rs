@@ -49,7 +49,7 @@ impl Stream {
     /// `Overloaded` at a limit of consumers; `InvalidArgument` for options that the stream
     /// can't have; those that [`PullOp`] names; otherwise as [`Keyspace::put`].
     pub async fn pull_command(&self, op: PullOp) -> Result<PullReply, Failure> {
-        if self.known().is_some() && Box::pin(self.confirmed()).await.is_some() {
+        if self.known().is_some() && self.confirmed().await.is_some() {
             return Err(self.unsupported("JetStream's API"));
         }
         let home = self.home();
@@ -202,7 +202,7 @@ impl Stream {
 
     async fn pull_query(&self, query: PullQuery) -> Result<PullResponse, Failure> {
         let response = self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await;
-        if response.as_ref().is_err_and(is_missing) && Box::pin(self.confirmed()).await.is_some() {
+        if response.as_ref().is_err_and(is_missing) && self.confirmed().await.is_some() {
             return Err(self.unsupported("JetStream's API"));
         }
         match response? {

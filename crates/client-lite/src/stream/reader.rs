@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use atoll_api::{Message, MessagePage};
 use atoll_base::Failure;
 use atoll_client_connection::clock::millis;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::{MessagesQuery, ReadFrom};
 
 use super::Stream;
@@ -147,7 +148,7 @@ impl MessageReader {
     pub async fn next_page(&mut self) -> Option<Result<(MessagePage, u64), Failure>> {
         loop {
             if !self.has_started
-                && let Err(failure) = Box::pin(self.find_partitions()).await
+                && let Err(failure) = self.find_partitions().await
             {
                 return Some(Err(failure));
             }
@@ -157,7 +158,7 @@ impl MessageReader {
             let fetched = self.cursor.fetch().await;
             if !self.has_started
                 && fetched.as_ref().is_err_and(is_missing)
-                && Box::pin(self.cursor.stream.confirmed()).await.is_some()
+                && self.cursor.stream.confirmed().await.is_some()
             {
                 continue;
             }
@@ -175,17 +176,21 @@ impl MessageReader {
         }
     }
 
-    async fn find_partitions(&mut self) -> Result<(), Failure> {
-        let stream = &self.cursor.stream;
-        if stream.known().is_none() && self.resume == StreamPosition::default() {
-            return Ok(());
-        }
-        let Some(record) = stream.confirmed().await else {
-            return stream.own_counts().await.and_then(|_| self.resume.check(0, None));
-        };
-        self.partitions = Some(PartitionReader::open(&self.cursor, &record, &self.resume).await?);
-        self.has_started = true;
-        Ok(())
+    /// Boxed, so that only this crate compiles it.
+    fn find_partitions(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let stream = &self.cursor.stream;
+            if stream.known().is_none() && self.resume == StreamPosition::default() {
+                return Ok(());
+            }
+            let Some(record) = stream.confirmed().await else {
+                return stream.own_counts().await.and_then(|_| self.resume.check(0, None));
+            };
+            self.partitions =
+                Some(PartitionReader::open(&self.cursor, &record, &self.resume).await?);
+            self.has_started = true;
+            Ok(())
+        })
     }
 
     /// The number of messages that were removed before this reader reached them.

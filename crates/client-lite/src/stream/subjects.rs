@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
@@ -124,7 +125,7 @@ impl Stream {
         }
         if is_changed
             && map.catalog.format().has(Feature::UserStreamSubjects)
-            && Box::pin(self.send_subjects(patterns)).await?
+            && self.send_subjects(patterns).await?
         {
             // So that `subjects` has the change. After a failure, the catalog's watch brings it.
             let _ = inner.newest_map(deadline).await;
@@ -134,19 +135,26 @@ impl Stream {
     }
 
     /// Has a node replace the patterns. Returns false if this client is to do that.
-    async fn send_subjects(&self, patterns: &[Pattern]) -> Result<bool, Failure> {
-        let (keyspace, stream) = self.full_name();
-        let subjects = patterns.iter().map(Pattern::to_string).collect();
-        let request = &pb::StreamSetSubjectsRequest { keyspace, stream, subjects };
-        let credentials = &self.keyspace.inner().links.credentials();
-        let send = |channel: Channel| async move {
-            let call = credentials.call(&channel, |token| async {
-                let request = token.request(request.clone());
-                StreamsClient::new(channel.clone()).set_subjects(request).await
-            });
-            call.await.map(drop)
-        };
-        self.ask_node(send).await
+    ///
+    /// Boxed, so that only this crate compiles it.
+    fn send_subjects<'a>(
+        &'a self,
+        patterns: &'a [Pattern],
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let (keyspace, stream) = self.full_name();
+            let subjects = patterns.iter().map(Pattern::to_string).collect();
+            let request = &pb::StreamSetSubjectsRequest { keyspace, stream, subjects };
+            let credentials = &self.keyspace.inner().links.credentials();
+            let send = |channel: Channel| async move {
+                let call = credentials.call(&channel, |token| async {
+                    let request = token.request(request.clone());
+                    StreamsClient::new(channel.clone()).set_subjects(request).await
+                });
+                call.await.map(drop)
+            };
+            self.ask_node(send).await
+        })
     }
 
     async fn store_subjects_if(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, StreamStep, TxnStep};
 use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Retry, ShardId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
@@ -86,7 +87,7 @@ impl Inner {
             && once.is_none()
             && priority.is_none()
             && matches!(division, Ok(Division::Several(_) | Division::ReadFirst))
-            && let Some(outcome) = Box::pin(self.delegate(plan, terms)).await
+            && let Some(outcome) = self.delegate(plan, terms).await
         {
             return Ok(outcome);
         }
@@ -121,7 +122,7 @@ impl Inner {
             },
             // A range that was read lies in several shards now.
             Ok(Division::ReadFirst) if selected.is_some() => Err(moved()),
-            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, terms)).await,
+            Ok(Division::ReadFirst) => self.commit_branch(plan, terms).await,
             Err(failure) => Err(failure),
         };
         match outcome {
@@ -175,18 +176,22 @@ impl Inner {
     }
 
     /// Reads the compared keys, selects the branch and commits its steps.
-    async fn commit_branch(
-        self: &Arc<Self>,
-        plan: &Plan,
-        terms: Terms<'_>,
-    ) -> Result<Outcome, Failure> {
-        let mut branch = Branch::new(plan);
-        while let Some(read) = branch.next_read() {
-            branch.on_read(self.read_range(read, terms.deadline).await?);
-        }
-        let terms = Terms { selected: Some(branch.succeeded()), ..terms };
-        let outcome = self.attempt_plan(branch.plan(), terms).await?;
-        Ok(branch.outcome(outcome))
+    ///
+    /// Boxed, so that only this crate compiles it.
+    fn commit_branch<'a>(
+        self: &'a Arc<Self>,
+        plan: &'a Plan,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Result<Outcome, Failure>> {
+        Box::pin(async move {
+            let mut branch = Branch::new(plan);
+            while let Some(read) = branch.next_read() {
+                branch.on_read(self.read_range(read, terms.deadline).await?);
+            }
+            let terms = Terms { selected: Some(branch.succeeded()), ..terms };
+            let outcome = self.attempt_plan(branch.plan(), terms).await?;
+            Ok(branch.outcome(outcome))
+        })
     }
 
     /// Reads the whole range. On failure, the transaction has had no effect.

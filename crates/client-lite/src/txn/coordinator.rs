@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_api::Unsettled;
 use atoll_base::{Code, Failure, Feature};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -123,23 +124,27 @@ impl Drop for Open {
 
 impl Client {
     /// Waits, for a limited time, until no other shard needs the decisions in these keyspaces.
-    pub(crate) async fn await_resolved(&self, keyspaces: &[&str]) {
-        let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
-        let is_current = self.inner().newest_map(deadline).await.is_ok();
-        let map = self.inner().map.load_full();
-        if !is_current || !map.catalog.format().has(Feature::CrossShardTransactions) {
-            return;
-        }
-        let all = map.catalog.keyspaces().map(|it| it.name.as_str());
-        let is_meant = |name: &&str| {
-            let parent = map.catalog.stream_in(name).map(|(parent, _)| parent);
-            keyspaces.iter().any(|it| it == name || Some(*it) == parent)
-        };
-        let shards = all
-            .filter(is_meant)
-            .flat_map(|it| map.find_range(it.into(), b"", None).unwrap_or_default());
-        let resolved = |shard| self.inner().read(shard, RequestBody::AwaitResolved, deadline);
-        join_all(shards.map(|it| resolved(Where::Shard(it.shard)))).await;
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(crate) fn await_resolved<'a>(&'a self, keyspaces: &'a [&'a str]) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
+            let is_current = self.inner().newest_map(deadline).await.is_ok();
+            let map = self.inner().map.load_full();
+            if !is_current || !map.catalog.format().has(Feature::CrossShardTransactions) {
+                return;
+            }
+            let all = map.catalog.keyspaces().map(|it| it.name.as_str());
+            let is_meant = |name: &&str| {
+                let parent = map.catalog.stream_in(name).map(|(parent, _)| parent);
+                keyspaces.iter().any(|it| it == name || Some(*it) == parent)
+            };
+            let shards = all
+                .filter(is_meant)
+                .flat_map(|it| map.find_range(it.into(), b"", None).unwrap_or_default());
+            let resolved = |shard| self.inner().read(shard, RequestBody::AwaitResolved, deadline);
+            join_all(shards.map(|it| resolved(Where::Shard(it.shard)))).await;
+        })
     }
 
     /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_api::{PartKey, StepTarget, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::IdPool;
 use atoll_cluster::routing::LeaderSearch;
 use atoll_cluster::txn::{Outcome, Plan};
@@ -28,50 +29,59 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 impl Inner {
     /// `None` if nothing has happened, and the client coordinates itself.
-    pub(super) async fn delegate(&self, plan: &Plan, terms: Terms<'_>) -> Option<Outcome> {
-        let (anchor, route) = self.far_anchor(plan)?;
-        let caller = self.caller(&route);
-        let id_guard =
-            route.state.ids.take(IdPool::Writes, caller.as_deref().or(terms.user)).ok()?;
-        let request = encode_transact(id_guard.id, plan.clone(), &self.map.load().catalog)?;
-        let node = self.map.load().node(route.node).ok()?.clone();
-        let connect = node.channel.get_or_try_init(|| self.links.channel(&node.address));
-        let channel = self.unless_silent(connect, &route, terms.deadline).await.ok()?;
-        let call = self.transact(channel, request, terms.deadline);
-        let failure = match self.unless_silent(call, &route, terms.deadline).await {
-            Ok(OnceResponse { txn, is_repeated: true }) => {
-                return Some(without_results(plan, txn, terms));
+    ///
+    /// Boxed, so that only this crate compiles it.
+    pub(super) fn delegate<'a>(
+        &'a self,
+        plan: &'a Plan,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Option<Outcome>> {
+        Box::pin(async move {
+            let (anchor, route) = self.far_anchor(plan)?;
+            let caller = self.caller(&route);
+            let id_guard =
+                route.state.ids.take(IdPool::Writes, caller.as_deref().or(terms.user)).ok()?;
+            let request = encode_transact(id_guard.id, plan.clone(), &self.map.load().catalog)?;
+            let node = self.map.load().node(route.node).ok()?.clone();
+            let connect = node.channel.get_or_try_init(|| self.links.channel(&node.address));
+            let channel = self.unless_silent(connect, &route, terms.deadline).await.ok()?;
+            let call = self.transact(channel, request, terms.deadline);
+            let failure = match self.unless_silent(call, &route, terms.deadline).await {
+                Ok(OnceResponse { txn, is_repeated: true }) => {
+                    return Some(without_results(plan, txn, terms));
+                }
+                Ok(OnceResponse {
+                    txn: TxnResponse { shard, revision, succeeded, results },
+                    ..
+                }) => {
+                    return Some(Outcome::Done { shard, revision, succeeded, results });
+                }
+                Err(failure) => failure,
+            };
+            match (failure.code, failure.happened) {
+                // A gateway needs the place of the refusal, which it gets from its own attempt.
+                (Code::PreconditionFailed, Happened::No) if terms.user.is_none() => {
+                    return Some(Outcome::Failed(failure, None));
+                }
+                (Code::Conflict, Happened::No) => return Some(Outcome::Repeat(failure)),
+                // The id was sent once, and refused.
+                (Code::SessionExpired, _) => {
+                    id_guard.retire();
+                    return None;
+                }
+                // gRPC has these codes also for a response that was lost.
+                (Code::TooLarge | Code::Overloaded, _) | (_, Happened::Maybe | Happened::Yes) => {}
+                (_, Happened::No) => return None,
             }
-            Ok(OnceResponse {
-                txn: TxnResponse { shard, revision, succeeded, results }, ..
-            }) => {
-                return Some(Outcome::Done { shard, revision, succeeded, results });
+            match self.recorded(plan, (id_guard.id, &anchor), terms.deadline).await {
+                Ok(recorded) => recorded.map(|txn| without_results(plan, txn, terms)),
+                Err(failure) => {
+                    id_guard.retire();
+                    let ticket = TxnTicket::new(self, id_guard.id.into(), &anchor, terms.selected);
+                    Some(Outcome::Failed(ticket.attach(failure), None))
+                }
             }
-            Err(failure) => failure,
-        };
-        match (failure.code, failure.happened) {
-            // A gateway needs the place of the refusal, which it gets from an attempt of its own.
-            (Code::PreconditionFailed, Happened::No) if terms.user.is_none() => {
-                return Some(Outcome::Failed(failure, None));
-            }
-            (Code::Conflict, Happened::No) => return Some(Outcome::Repeat(failure)),
-            // The id was sent once, and refused.
-            (Code::SessionExpired, _) => {
-                id_guard.retire();
-                return None;
-            }
-            // gRPC has these codes also for a response that was lost.
-            (Code::TooLarge | Code::Overloaded, _) | (_, Happened::Maybe | Happened::Yes) => {}
-            (_, Happened::No) => return None,
-        }
-        match self.recorded(plan, (id_guard.id, &anchor), terms.deadline).await {
-            Ok(recorded) => recorded.map(|txn| without_results(plan, txn, terms)),
-            Err(failure) => {
-                id_guard.retire();
-                let ticket = TxnTicket::new(self, id_guard.id.into(), &anchor, terms.selected);
-                Some(Outcome::Failed(ticket.attach(failure), None))
-            }
-        }
+        })
     }
 
     /// The anchor and its leader, if that should coordinate.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_base::{Code, Failure, Feature, NodeId};
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::report::{NodeReport, Reports};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage, Traffic};
@@ -71,13 +72,20 @@ impl Client {
     }
 
     /// The usage of all lanes of the nodes that respond.
+    ///
+    /// Boxed, so that only this crate compiles it.
     #[doc(hidden)]
-    pub async fn lane_usage(&self, request: ScrubRequest) -> Result<Vec<LaneUsage>, Failure> {
-        let nodes = self.ask_lanes(RequestBody::Scrub(request), |response| match response {
-            ResponseBody::Scrub(ScrubResponse::Usage(it)) => Some((it.node, it.lanes, *it)),
-            _ => None,
-        });
-        Ok(nodes.await?.into_values().flatten().collect())
+    pub fn lane_usage(
+        &self,
+        request: ScrubRequest,
+    ) -> BoxFuture<'_, Result<Vec<LaneUsage>, Failure>> {
+        Box::pin(async move {
+            let nodes = self.ask_lanes(RequestBody::Scrub(request), |response| match response {
+                ResponseBody::Scrub(ScrubResponse::Usage(it)) => Some((it.node, it.lanes, *it)),
+                _ => None,
+            });
+            Ok(nodes.await?.into_values().flatten().collect())
+        })
     }
 
     /// The reports of all nodes that respond.
@@ -85,17 +93,20 @@ impl Client {
         self.try_reports().await.unwrap_or_default()
     }
 
-    async fn try_reports(&self) -> Result<Reports, Failure> {
-        let nodes = self.ask_lanes(RequestBody::Report, |response| match response {
-            ResponseBody::Report(it) => Some((it.node, it.lanes, it)),
-            _ => None,
-        });
-        let sum = |(node, lanes): (NodeId, Vec<_>)| {
-            let mut report = NodeReport::default();
-            lanes.into_iter().for_each(|lane| report.add(lane));
-            (node, report)
-        };
-        Ok(nodes.await?.into_iter().map(sum).collect())
+    /// Boxed, so that only this crate compiles it.
+    fn try_reports(&self) -> BoxFuture<'_, Result<Reports, Failure>> {
+        Box::pin(async move {
+            let nodes = self.ask_lanes(RequestBody::Report, |response| match response {
+                ResponseBody::Report(it) => Some((it.node, it.lanes, it)),
+                _ => None,
+            });
+            let sum = |(node, lanes): (NodeId, Vec<_>)| {
+                let mut report = NodeReport::default();
+                lanes.into_iter().for_each(|lane| report.add(lane));
+                (node, report)
+            };
+            Ok(nodes.await?.into_iter().map(sum).collect())
+        })
     }
 
     /// Asks all lanes of all nodes: one lane of each, then its others at once. `read` finds the

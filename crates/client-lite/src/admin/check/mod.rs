@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use atoll_api::{TxnOp, TxnStep};
 use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, ShardId};
 use atoll_client_connection::ids::random;
+use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
@@ -95,35 +96,42 @@ impl ClusterCheck {
     /// # Errors
     /// `PreconditionFailed` before cluster format 3, `PermissionDenied`, `InvalidArgument`, and when
     /// the catalog can't be read. Damage and nodes that are down are findings, not errors.
-    pub async fn run(mut self) -> Result<CheckReport, Failure> {
-        let invalid = |text: String| Err(Failure::new(Code::InvalidArgument, text));
-        if let Some(rate) = self.bytes_per_second.filter(|rate| *rate < RATE_MIN) {
-            return invalid(format!("the rate is {rate} bytes per second, minimum {RATE_MIN}"));
-        }
-        if self.trusted.is_some() && !self.repairs {
-            return invalid("a trusted node has no effect without repairs".to_owned());
-        }
-        let catalog = self.client.newest_catalog().await?;
-        catalog.format().require_feature(Feature::Checks)?;
-        if let Some(id) = self.shard {
-            let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
-            let shard = catalog.live_shard(id).ok_or_else(missing)?;
-            let has_copy = |node| replicas::copies(shard).any(|it| it == node);
-            if let Some(node) = self.trusted.filter(|node| !has_copy(*node)) {
-                return invalid(format!("node {node} has no copy of shard {id}"));
+    pub async fn run(self) -> Result<CheckReport, Failure> {
+        self.run_boxed().await
+    }
+
+    /// Boxed, so that only this crate compiles it.
+    fn run_boxed(mut self) -> BoxFuture<'static, Result<CheckReport, Failure>> {
+        Box::pin(async move {
+            let invalid = |text: String| Err(Failure::new(Code::InvalidArgument, text));
+            if let Some(rate) = self.bytes_per_second.filter(|rate| *rate < RATE_MIN) {
+                return invalid(format!("the rate is {rate} bytes per second, minimum {RATE_MIN}"));
             }
-            self.check_range(shard.keyspace, shard.range()).await?;
-        } else {
-            self.check_files().await?;
-            for keyspace in catalog.keyspaces() {
-                self.check_range(keyspace.id, atoll_api::KeyRange::ALL).await?;
+            if self.trusted.is_some() && !self.repairs {
+                return invalid("a trusted node has no effect without repairs".to_owned());
             }
-            if catalog.format().has(Feature::DamagedValues) {
-                self.check_lost_values().await?;
+            let catalog = self.client.newest_catalog().await?;
+            catalog.format().require_feature(Feature::Checks)?;
+            if let Some(id) = self.shard {
+                let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
+                let shard = catalog.live_shard(id).ok_or_else(missing)?;
+                let has_copy = |node| replicas::copies(shard).any(|it| it == node);
+                if let Some(node) = self.trusted.filter(|node| !has_copy(*node)) {
+                    return invalid(format!("node {node} has no copy of shard {id}"));
+                }
+                self.check_range(shard.keyspace, shard.range()).await?;
+            } else {
+                self.check_files().await?;
+                for keyspace in catalog.keyspaces() {
+                    self.check_range(keyspace.id, atoll_api::KeyRange::ALL).await?;
+                }
+                if catalog.format().has(Feature::DamagedValues) {
+                    self.check_lost_values().await?;
+                }
             }
-        }
-        self.record().await;
-        Ok(self.report)
+            self.record().await;
+            Ok(self.report)
+        })
     }
 
     /// Dates the report and stores it, unless it covers only one shard.
