@@ -14,6 +14,7 @@ use atoll_cluster::auth::{
 use atoll_cluster::{Catalog, KeepAliveResponse, LeaseStatus};
 use atoll_runtime::mutex::lock;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -109,7 +110,7 @@ impl Login {
             },
         });
         access.ctx.catalog.with(|catalog| by_shard(&mut check, catalog));
-        let found = Box::pin(search.clone().find_foreign(&check.leases));
+        let found = search.clone().find_foreign(&check.leases);
         let foreign = tokio::time::timeout(TIMEOUT, found).await.map_err(|_| {
             let text = format!("the leases of the request could not be read within {TIMEOUT:?}");
             Failure::new(Code::DeadlineExceeded, text).with_happened(atoll_base::Happened::No)
@@ -169,24 +170,31 @@ struct Search {
 }
 
 impl Search {
-    async fn find_foreign(self: Arc<Self>, leases: &[LeaseAt]) -> Result<Vec<LeaseAt>, Failure> {
-        let mut foreign = Vec::new();
-        for leases in leases.chunks(READS_MAX) {
-            let read = |lease: &LeaseAt| {
-                let (search, lease) = (self.clone(), lease.clone());
-                async move {
-                    match search.is_foreign(&lease).await {
-                        // The request reports that, unless it is a retry or meant for a remaining copy.
-                        Err(failure) if failure.code == Code::NotFound => Ok(None),
-                        found => found.map(|is_foreign| is_foreign.then_some(lease)),
+    /// Boxed, so that only this crate compiles it.
+    fn find_foreign(
+        self: Arc<Self>,
+        leases: &[LeaseAt],
+    ) -> BoxFuture<'_, Result<Vec<LeaseAt>, Failure>> {
+        Box::pin(async move {
+            let mut foreign = Vec::new();
+            for leases in leases.chunks(READS_MAX) {
+                let read = |lease: &LeaseAt| {
+                    let (search, lease) = (self.clone(), lease.clone());
+                    async move {
+                        match search.is_foreign(&lease).await {
+                            // The request reports that, unless it is a retry or meant for a
+                            // remaining copy.
+                            Err(failure) if failure.code == Code::NotFound => Ok(None),
+                            found => found.map(|is_foreign| is_foreign.then_some(lease)),
+                        }
                     }
+                };
+                for found in leases.iter().map(read).collect::<JoinSet<_>>().join_all().await {
+                    foreign.extend(found?);
                 }
-            };
-            for found in leases.iter().map(read).collect::<JoinSet<_>>().join_all().await {
-                foreign.extend(found?);
             }
-        }
-        Ok(foreign)
+            Ok(foreign)
+        })
     }
 
     async fn is_foreign(&self, lease: &LeaseAt) -> Result<bool, Failure> {
