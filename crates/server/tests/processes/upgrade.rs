@@ -4,6 +4,7 @@ mod contents;
 mod format_3;
 mod format_4;
 mod format_5;
+mod format_6;
 mod stopped_shard;
 
 use std::path::{Path, PathBuf};
@@ -16,8 +17,14 @@ use sha2::{Digest as _, Sha256};
 use crate::harness::{Cluster, Load, command, done, eventually};
 
 /// The commits of the releases, and their formats.
-const RELEASES: [(&str, u64); 5] =
-    [("616c115", 1), ("dd5c1b4", 2), ("905dea4", 3), ("c7cf89e", 4), ("d4be55d", 5)];
+const RELEASES: [(&str, u64); 6] = [
+    ("616c115", 1),
+    ("dd5c1b4", 2),
+    ("905dea4", 3),
+    ("c7cf89e", 4),
+    ("d4be55d", 5),
+    ("4125f97", 6),
+];
 const LONG: Duration = Duration::from_secs(60);
 
 /// The SHA-256 of what the first release exports from the data folders in `tests/data`.

@@ -38,9 +38,9 @@ async fn data_opens_and_upgrades() {
     let cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-5-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V5).await;
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
 }
@@ -52,7 +52,7 @@ async fn encrypted_chain_of_backups_is_restored() {
     let mut nodes = Nodes::start(3).await;
     unpack("format-5-backup", &nodes.cluster.folder().join("backups"));
     stdout(&nodes.cluster, "backup restore backups/next --identity backups/test.key");
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
 }
@@ -69,8 +69,8 @@ async fn regions_locks_and_leases_are_kept() {
 }
 
 /// Checks the contents, and the records that are new in format 5.
-async fn check_keyspaces(nodes: &Nodes) {
-    format_4::check_keyspaces(nodes, &CONTENTS).await;
+pub(super) async fn check_keyspaces(nodes: &Nodes, contents: &Contents) {
+    format_4::check_keyspaces(nodes, contents).await;
     let cluster = &nodes.cluster;
     for (keyspace, expected) in LARGE {
         let scan = stdout(cluster, &format!("scan -k {keyspace} -o json"));
