@@ -3,10 +3,11 @@
 //! Each is a function from the tree to findings, in a file of its own.
 
 mod decoders;
+mod exemptions;
 mod failure_text;
 mod format_numbers;
 mod imports;
-mod layers;
+pub(crate) mod layers;
 mod links;
 mod lints;
 mod released_api;
@@ -61,6 +62,7 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     imports::check(&modules, &mut found);
     test_names::check(tree, &mut found);
     decoders::check(tree, &mut found);
+    exemptions::check(tree, &mut found);
     failure_text::check(tree, &mut found);
     format_numbers::check(tree, &mut found);
     layers::check(tree, &mut found);
