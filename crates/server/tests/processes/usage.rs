@@ -287,3 +287,12 @@ fn simulator_runs_the_largest_seed() {
     let text = sh.text(&["sim", "--seed", &u64::MAX.to_string(), "--nodes=1", "--faults=none"]);
     assert!(text.contains("runs 1,"), "{text}");
 }
+
+/// Two processes also differ in their addresses, which two runs in one process don't.
+#[test]
+fn simulator_prints_the_same_for_the_same_seed() {
+    let folder = tempfile::tempdir().unwrap();
+    let sh = Shell { folder: folder.path(), endpoint: String::new() };
+    let printed = |seed| sh.text(&["sim", "--seed", seed]);
+    assert_eq!(printed("1"), printed("1"));
+}

@@ -1,4 +1,4 @@
-//! A smoke test of a few seeds, and a check that a seed is deterministic.
+//! A smoke test of a few seeds.
 
 use std::time::Duration;
 
@@ -6,13 +6,6 @@ use atoll_sim::{Options, run};
 
 fn short(seed: u64) -> Options {
     Options { duration: Some(Duration::from_secs(3)), ..Options::new(seed) }
-}
-
-#[test]
-fn a_seed_gives_the_same_trace_again() {
-    let (first, again) = (run(&short(3)), run(&short(3)));
-    assert_eq!((first.trace, first.events), (again.trace, again.events));
-    assert_ne!(first.trace, run(&short(4)).trace);
 }
 
 #[test]
