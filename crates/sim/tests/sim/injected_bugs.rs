@@ -1,7 +1,4 @@
 //! Each bug injected in the product's crates is caught by the expected checker.
-//!
-//! `NEXTEST_SUCCESS_OUTPUT=final cargo x long injected_bugs` prints the seed in which each was
-//! caught.
 #![cfg(feature = "injected-bugs")]
 
 mod clocks;
@@ -15,6 +12,8 @@ use std::time::Duration;
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::transactions::run_transactions;
 use atoll_sim::{FaultKind, Options, Script, catch_up, run, slow_move};
+
+use crate::pinned;
 
 /// Seeds after which a bug counts as missed.
 const SEEDS_MAX: u64 = 300;
@@ -32,7 +31,8 @@ fn is_caught_among(faults: &[FaultKind], injected_bug: InjectedBug, checkers: &[
 
 /// The same with a script, which proves that the script would detect a regression.
 fn is_caught_by_script(name: &str, injected_bug: InjectedBug, checkers: &[&str]) {
-    is_caught_with(Options { script: script(name), ..Options::new(0) }, injected_bug, checkers);
+    let options = Options { script: script(name), ..Options::new(0) };
+    is_caught_as(&format!("{injected_bug:?} in {name}"), options, injected_bug, checkers);
 }
 
 fn script(name: &str) -> Option<Arc<Script>> {
@@ -41,23 +41,24 @@ fn script(name: &str) -> Option<Arc<Script>> {
     Some(Arc::new(Script::read(&text).expect("a script")))
 }
 
-/// Begins after the seed of `options`. A rare bug begins near a seed that is known to show it.
+/// The same with any options. Their seed is not used.
 fn is_caught_with(options: Options, injected_bug: InjectedBug, checkers: &[&str]) {
-    for seed in options.seed + 1..=options.seed + SEEDS_MAX {
-        let options = Options { seed, injected_bug: Some(injected_bug), ..options.clone() };
-        let Some(violation) = run(&options).violation else { continue };
-        println!("{injected_bug:?} caught in seed {seed} by: {violation:.140}");
-        // After a colon comes the start of what the checker must report.
-        let text = violation.to_string();
-        let is_expected =
-            |it: &&str| *it == violation.checker || (it.contains(':') && text.starts_with(it));
-        assert!(
-            checkers.iter().any(is_expected),
-            "{injected_bug:?} was to be caught by {checkers:?}, seed {seed} says {violation}",
-        );
-        return;
-    }
-    panic!("{injected_bug:?} was not caught within {SEEDS_MAX} seeds");
+    is_caught_as(&format!("{injected_bug:?}"), options, injected_bug, checkers);
+}
+
+/// `case` is the name under which the seed is pinned.
+fn is_caught_as(case: &str, options: Options, injected_bug: InjectedBug, checkers: &[&str]) {
+    let (seed, violation) = pinned::search(case, SEEDS_MAX, |seed| {
+        run(&Options { seed, injected_bug: Some(injected_bug), ..options.clone() }).violation
+    });
+    // After a colon comes the start of what the checker must report.
+    let text = violation.to_string();
+    let is_expected =
+        |it: &&str| *it == violation.checker || (it.contains(':') && text.starts_with(it));
+    assert!(
+        checkers.iter().any(is_expected),
+        "{case} was to be caught by {checkers:?}, seed {seed} says {violation}",
+    );
 }
 
 #[test]
@@ -72,10 +73,9 @@ fn bugs_of_transactions_are_caught_by_replay() {
         InjectedBug::ResourcesNotLocked,
         InjectedBug::RangeNotCounted,
     ] {
-        let seed = (0..200).find(|seed| run_transactions(*seed, Some(bug)).is_err());
-        let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
+        let case = format!("{bug:?} in the model of transactions");
+        let (seed, _) = pinned::search(&case, 200, |seed| run_transactions(seed, Some(bug)).err());
         assert_eq!(run_transactions(seed, None).err(), None, "seed {seed} without the bug");
-        println!("{bug:?} caught by seed {seed}");
     }
 }
 
@@ -139,20 +139,17 @@ fn counting_voters_that_never_answered_is_caught() {
 
 #[test]
 fn counting_a_voter_whose_disk_hangs_is_caught() {
-    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(82) };
-    is_caught_with(options, InjectedBug::HeartbeatsCounted, &["availability"]);
+    is_caught_among(&HALF_FAILURES, InjectedBug::HeartbeatsCounted, &["availability"]);
 }
 
 #[test]
 fn vote_for_a_witness_without_a_replica_is_caught() {
-    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(62) };
-    is_caught_with(options, InjectedBug::WitnessUnprepared, &["availability"]);
+    is_caught_among(&HALF_FAILURES, InjectedBug::WitnessUnprepared, &["availability"]);
 }
 
 #[test]
 fn keeping_a_cancelled_change_is_caught() {
-    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(65) };
-    is_caught_with(options, InjectedBug::BlockedChangeKept, &["availability"]);
+    is_caught_among(&HALF_FAILURES, InjectedBug::BlockedChangeKept, &["availability"]);
 }
 
 #[test]
@@ -162,8 +159,7 @@ fn leading_with_a_hanging_disk_is_caught() {
 
 #[test]
 fn admitting_a_write_that_flow_control_has_refused_is_caught() {
-    let options = Options { faults: vec![FaultKind::DiskStall], ..Options::new(87) };
-    is_caught_with(options, InjectedBug::SlowedWriteAdmitted, &["no lies"]);
+    is_caught_among(&[FaultKind::DiskStall], InjectedBug::SlowedWriteAdmitted, &["no lies"]);
 }
 
 #[test]
@@ -187,8 +183,7 @@ fn reading_before_applying_is_caught() {
     // Replicas that have much to apply again.
     let faults = [FaultKind::Crash, FaultKind::Blackout, FaultKind::Isolate, FaultKind::Pause];
     let checkers = ["linearizability", "revision order", "reads", "lists"];
-    let options = Options { faults: faults.to_vec(), ..Options::new(6) };
-    is_caught_with(options, InjectedBug::ReadUnapplied, &checkers);
+    is_caught_among(&faults, InjectedBug::ReadUnapplied, &checkers);
 }
 
 #[test]
@@ -396,8 +391,9 @@ fn reshape_overlapping_replica_is_caught() {
     // An overlap that ends between two inspections leaves a broken shard, which others report.
     let (script, injected_bug) = (script(RESHAPES), Some(InjectedBug::RangesNotCompared));
     let options = |seed| Options { script: script.clone(), injected_bug, ..Options::new(seed) };
-    let mut violations = (1..=SEEDS_MAX).filter_map(|seed| run(&options(seed)).violation);
-    assert!(violations.any(|violation| violation.checker == "ranges"));
+    pinned::search("RangesNotCompared", SEEDS_MAX, |seed| {
+        run(&options(seed)).violation.filter(|violation| violation.checker == "ranges")
+    });
 }
 
 #[test]
@@ -595,9 +591,8 @@ fn intents_dropped_without_asking_are_caught() {
 
 #[test]
 fn torn_views_of_the_past_are_caught() {
-    let options = Options { duration: Some(Duration::from_secs(4)), ..Options::new(51) };
-    is_caught_with(options.clone(), InjectedBug::LateResolveMissed, TXN_CHECKERS);
-    is_caught_with(options, InjectedBug::CommitBeforePrepare, TXN_CHECKERS);
+    is_caught_by_transfers(InjectedBug::LateResolveMissed);
+    is_caught_by_transfers(InjectedBug::CommitBeforePrepare);
 }
 
 #[test]

@@ -30,44 +30,41 @@ mod injected {
     use atoll_base::injected_bug::InjectedBug as Bug;
 
     use super::run_leaderless;
+    use crate::pinned;
 
-    /// Few seeds catch some bugs, so the search begins at `first`, which has.
-    fn is_caught(bug: Bug, checkers: &[&str], first: u64) {
-        let mut failed = (first..1000)
-            .chain(0..first)
-            .filter_map(|seed| Some((seed, run_leaderless(seed, Some(bug)).err()?)));
-        let caught = failed.find(|(_, violation)| checkers.contains(&violation.checker));
-        let (seed, violation) = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
-        println!("{bug:?}: seed {seed}, {}", violation.checker);
+    fn is_caught(bug: Bug, checkers: &[&str]) {
+        pinned::search(&format!("{bug:?}"), 1000, |seed| {
+            run_leaderless(seed, Some(bug)).err().filter(|it| checkers.contains(&it.checker))
+        });
     }
 
     #[test]
     fn leaderless_checker_catches_injected_bugs() {
         let rows: &[&str] = &["replay", "convergence"];
-        is_caught(Bug::CausalOrderIgnored, rows, 0);
-        is_caught(Bug::CounterDeletedTwice, &["replay"], 0);
-        is_caught(Bug::SnapshotReplacesRows, rows, 0);
-        is_caught(Bug::SnapshotRevivesRows, rows, 0);
-        is_caught(Bug::SyncSkipped, &["quorum"], 62);
-        is_caught(Bug::ReadNotHeld, &["quorum"], 0);
-        is_caught(Bug::SessionIgnored, &["session"], 0);
-        is_caught(Bug::EpochsIgnored, &["quorum"], 0);
-        is_caught(Bug::EpochForgotten, &["epochs"], 356);
+        is_caught(Bug::CausalOrderIgnored, rows);
+        is_caught(Bug::CounterDeletedTwice, &["replay"]);
+        is_caught(Bug::SnapshotReplacesRows, rows);
+        is_caught(Bug::SnapshotRevivesRows, rows);
+        is_caught(Bug::SyncSkipped, &["quorum"]);
+        is_caught(Bug::ReadNotHeld, &["quorum"]);
+        is_caught(Bug::SessionIgnored, &["session"]);
+        is_caught(Bug::EpochsIgnored, &["quorum"]);
+        is_caught(Bug::EpochForgotten, &["epochs"]);
     }
 
     #[test]
     fn update_that_is_sent_before_its_sync_is_caught() {
-        is_caught(Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"], 115);
+        is_caught(Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"]);
     }
 
     #[test]
     fn kept_incarnation_is_caught() {
-        is_caught(Bug::IncarnationKept, &["updates"], 715);
+        is_caught(Bug::IncarnationKept, &["updates"]);
     }
 
     #[test]
     fn retirement_with_writes_is_caught() {
-        is_caught(Bug::RetiredWithWrites, &["lost update"], 866);
+        is_caught(Bug::RetiredWithWrites, &["lost update"]);
     }
 }
 
@@ -89,6 +86,6 @@ fn cache_checker_catches_injected_bugs() {
         Bug::CacheOwnWriteIgnored,
         Bug::CacheWatchLagIgnored,
     ] {
-        assert!((0..100).any(|seed| run_cache(seed, Some(bug)).is_err()), "{bug:?} is not caught");
+        crate::pinned::search(&format!("{bug:?}"), 100, |seed| run_cache(seed, Some(bug)).err());
     }
 }

@@ -4,6 +4,7 @@ mod catch_up;
 mod exemptions;
 mod injected_bugs;
 mod leaderless;
+mod pinned;
 mod rare_seeds;
 mod scripts;
 mod seeds;

@@ -3,6 +3,8 @@
 use atoll_sim::shape::{has_partitions, has_pulls};
 use atoll_sim::{Options, ShellBug, run};
 
+use crate::pinned;
+
 /// Seeds after which an injected bug counts as missed.
 const SEEDS_MAX: u64 = 100;
 
@@ -13,18 +15,15 @@ fn is_caught(shell_bug: ShellBug, checkers: &[&str]) {
 
 /// The same with only the seeds that have a workload.
 fn is_caught_among(has_workload: fn(u64) -> bool, shell_bug: ShellBug, checkers: &[&str]) {
-    for seed in (1..=SEEDS_MAX).filter(|seed| has_workload(*seed)) {
+    let case = shell_bug.name();
+    let (seed, violation) = pinned::search(case, SEEDS_MAX, |seed| {
         let options = Options { shell_bug: Some(shell_bug), ..Options::new(seed) };
-        let Some(violation) = run(&options).violation else { continue };
-        assert!(
-            checkers.contains(&violation.checker),
-            "{} was to be caught by {checkers:?}, seed {seed} says {violation}",
-            shell_bug.name()
-        );
-        println!("{} caught after {seed} seeds by: {violation:.120}", shell_bug.name());
-        return;
-    }
-    panic!("{} was not caught within {SEEDS_MAX} seeds", shell_bug.name());
+        if has_workload(seed) { run(&options).violation } else { None }
+    });
+    assert!(
+        checkers.contains(&violation.checker),
+        "{case} was to be caught by {checkers:?}, seed {seed} says {violation}",
+    );
 }
 
 #[test]

@@ -26,10 +26,8 @@ fn checker_catches_injected_bugs() {
         (InjectedBug::FlushUnconfirmed, &["SUBJECT-5"]),
     ];
     for (injected_bug, invariants) in bugs {
-        let caught =
-            (0..100).find_map(|seed| Some((seed, run_subjects(seed, Some(injected_bug)).err()?)));
-        let (seed, violation) = caught.unwrap_or_else(|| panic!("{injected_bug:?} is not caught"));
-        println!("{injected_bug:?} caught by seed {seed}: {violation:.140}");
+        let catch = |seed| run_subjects(seed, Some(injected_bug)).err();
+        let (_, violation) = crate::pinned::search(&format!("{injected_bug:?}"), 100, catch);
         let is_expected = invariants.iter().any(|label| violation.what.contains(label));
         assert!(is_expected, "{injected_bug:?}: {violation}");
     }

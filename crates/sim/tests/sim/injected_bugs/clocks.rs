@@ -16,8 +16,11 @@ fn read_at_overwritten_dates_is_caught() {
 #[test]
 fn schedule_that_stops_after_a_wrong_clock_is_caught() {
     let checker = "liveness: the stream with controls";
-    let options = Options { faults: vec![FaultKind::WrongMajority], ..Options::new(27) };
-    is_caught_with(options, InjectedBug::ScheduleStopsAfterWrongClock, &[checker]);
+    is_caught_among(
+        &[FaultKind::WrongMajority],
+        InjectedBug::ScheduleStopsAfterWrongClock,
+        &[checker],
+    );
 }
 
 #[test]

@@ -9,8 +9,7 @@ fn merge_that_lowers_copies_is_caught() {
 
 #[test]
 fn removal_that_outlasts_a_move_is_caught() {
-    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(47) };
-    is_caught_with(options, InjectedBug::RemovalOutlastsMove, &["placement: CATALOG-5"]);
+    is_caught_among(&HALF_FAILURES, InjectedBug::RemovalOutlastsMove, &["placement: CATALOG-5"]);
 }
 
 #[test]
