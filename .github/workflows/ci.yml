@@ -17,7 +17,7 @@ env:
 
 jobs:
   test:
-    # A push or a pull request runs both gates. The schedule, or a start by hand, runs the soak.
+    # A push or a pull request runs the gates. The schedule, or a start by hand, runs the soak.
     name: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 'gates' || 'soak' }}
     runs-on: ubuntu-24.04
     container:
@@ -48,13 +48,14 @@ jobs:
         with:
           path: ${{ env.ATOLL_TEST_RELEASES }}/atoll-*
           key: releases-${{ env.IS_GATE }}-${{ hashFiles('xtask/src/releases.rs') }}
-      - name: Both gates
+      - name: Gates
         if: env.IS_GATE == 'true'
         run: .ci/run
       - name: Soak
         if: env.IS_GATE == 'false'
         run: |
           source .ci/install
+          export CARGO_INCREMENTAL=0 CARGO_PROFILE_TEST_CODEGEN_UNITS=1
           cargo x soak --minutes 60
       - name: Security advisories
         if: ${{ !cancelled() && env.IS_GATE == 'false' }}

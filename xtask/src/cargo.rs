@@ -8,6 +8,9 @@ use anyhow::{Context, Result, ensure};
 /// What all tests are built with. Naming packages or other features instead would build the
 /// dependencies again.
 pub(crate) const TEST_BUILD: &str = "--locked --workspace --all-features";
+/// The same build with only the server. It has no library, so `--lib` applies only to a further
+/// package that is named beside it.
+pub(crate) const SERVER_BUILD: &str = "--locked --package atoll-server --all-features";
 
 /// The cargo that runs us, so that a toolchain override reaches the steps too.
 pub(crate) fn command(root: &Path, args: &[&str]) -> Command {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Result, bail, ensure};
 
-use crate::cargo::{cargo, is_available, require};
+use crate::cargo::{SERVER_BUILD, TEST_BUILD, cargo, is_available, require};
 use crate::releases;
 use crate::tidy::{self, Finding};
 use crate::tree::Tree;
@@ -72,6 +72,24 @@ pub(crate) fn clippy(root: &Path) -> Result<()> {
         let line = format!("clippy --quiet --locked --workspace {targets} -- -D warnings");
         require(&mut cargo(root, &line))?;
     }
+    Ok(())
+}
+
+/// The server's tests turn on all features of the workspace's tests, so both share one build.
+pub(crate) fn test_features(root: &Path) -> Result<()> {
+    let packages = |build: &str| -> Result<BTreeSet<String>> {
+        let mut tree = cargo(root, &format!("tree {build} --prefix none --format"));
+        let output = tree.arg("{p} [{f}]").stderr(Stdio::inherit()).output()?;
+        ensure!(output.status.success(), "cargo tree ended with {}", output.status);
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(text.lines().map(|it| it.trim_end_matches(" (*)").to_owned()).collect())
+    };
+    let (server, workspace) = (packages(SERVER_BUILD)?, packages(TEST_BUILD)?);
+    let differing = Vec::from_iter(server.difference(&workspace).map(String::as_str)).join("\n");
+    ensure!(
+        differing.is_empty(),
+        "turn on the missing features of these packages in the server's dev-dependencies:\n{differing}"
+    );
     Ok(())
 }
 

@@ -1,17 +1,18 @@
 //! The tests of `cargo x ci`: all simulations, and most of the tests with real processes.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail};
 
 use crate::cargo::{TEST_BUILD, cargo, is_available, require, target_folder};
-use crate::quick_tests::{PROCESS_TESTS, cargo_test};
+use crate::nextest::{self, Profile};
+use crate::pinned_seeds;
+use crate::quick_tests::{self, cargo_test};
 use crate::test_folder::require_in_memory;
 
 /// The test binaries that `cargo x check` does not run whole.
 const TARGETS: &str = "--test processes --test sim";
-const SLOWEST_SHOWN: usize = 20;
 
 /// External programs that tests use if they are installed.
 const PEERS: &str = "etcd etcdctl nats-server chromedriver dpkg-deb fakeroot systemd-analyze \
@@ -30,40 +31,40 @@ pub(crate) fn atoll() -> Result<PathBuf> {
     Ok(target_folder()?.join("debug/atoll"))
 }
 
-/// Runs all tests that `cargo x check` leaves out.
-pub(crate) fn run_rest(root: &Path) -> Result<()> {
-    let quick: Vec<String> = PROCESS_TESTS.iter().map(|name| format!("test(={name})")).collect();
-    run(root, &["--filterset".to_owned(), format!("not ({})", quick.join(" | "))])
+/// `cargo x long`: runs the tests whose names contain one of `names`, or else all.
+pub(crate) fn run(root: &Path, names: &[String]) -> Result<()> {
+    if let Some(flag) = names.iter().find(|name| name.starts_with('-')) {
+        bail!("`long` takes parts of the names of tests, not {flag}");
+    }
+    let filters: Vec<String> = names.iter().map(|name| format!("test(~{name})")).collect();
+    let filterset = if filters.is_empty() { "all()".to_owned() } else { filters.join(" | ") };
+    nextest::run(root, Profile::Processes, TARGETS, &filterset)
 }
 
-/// Runs the tests that nextest's `filters` select, such as parts of names.
-pub(crate) fn run(root: &Path, filters: &[String]) -> Result<()> {
-    let mut probe = cargo(root, "nextest --version");
-    let has_nextest = probe.output().is_ok_and(|it| it.status.success());
-    ensure!(has_nextest, "these tests need nextest: cargo install --locked cargo-nextest");
-    let line = format!("nextest run --cargo-quiet --no-fail-fast {TEST_BUILD} {TARGETS}");
-    require_in_memory(cargo(root, &line).args(filters))?;
-    let report = std::fs::read_to_string(root.join("target/nextest/default/junit.xml"));
-    println!("the slowest tests:");
-    for (seconds, name) in slowest(&report.context("cannot read nextest's report")?) {
-        println!("{seconds:7.1} s  {name}");
-    }
+/// Runs the tests with real processes that `cargo x check` leaves out.
+pub(crate) fn run_processes(root: &Path) -> Result<()> {
+    run_processes_matching(root, "all()")
+}
+
+/// The same for only the tests that nextest's `filterset` selects.
+pub(crate) fn run_processes_matching(root: &Path, filterset: &str) -> Result<()> {
+    let filterset = format!("({filterset}) - ({})", quick_tests::process_filterset());
+    nextest::run(root, Profile::Processes, "--test processes --no-tests=warn", &filterset)?;
     // Names each program that was missing.
     PEERS.split_whitespace().for_each(|program| _ = is_available(program));
     Ok(())
 }
 
-/// The seconds and names of the slowest tests in a JUnit report.
-fn slowest(report: &str) -> Vec<(f64, &str)> {
-    let mut tests: Vec<(f64, &str)> = (report.split("<testcase").skip(1))
-        .filter_map(|case| {
-            let attribute = |name| case.split_once(name)?.1.split('"').nth(1);
-            Some((attribute(" time=")?.parse().ok()?, attribute(" name=")?))
-        })
-        .collect();
-    tests.sort_by(|a, b| b.0.total_cmp(&a.0));
-    tests.truncate(SLOWEST_SHOWN);
-    tests
+pub(crate) fn run_simulations(root: &Path) -> Result<()> {
+    pinned_seeds::forget_recorded()?;
+    nextest::run(root, Profile::Simulations, "--test sim", "all()")?;
+    pinned_seeds::report_outdated(root)
+}
+
+/// `cargo x sim`: runs seeds without building the server.
+pub(crate) fn run_seeds(root: &Path, arguments: &[String]) -> Result<()> {
+    require(&mut cargo(root, &format!("build --profile test {TEST_BUILD} --example seeds")))?;
+    require(Command::new(target_folder()?.join("debug/examples/seeds")).args(arguments))
 }
 
 /// Runs tests with real processes one at a time, and shows their output. `selection` is given to
@@ -71,21 +72,6 @@ fn slowest(report: &str) -> Vec<(f64, &str)> {
 pub(crate) fn process_tests(root: &Path, selection: &str) -> Command {
     let flags = "--format=pretty --nocapture --test-threads=1";
     cargo_test(root, &format!("--test processes -- {flags} {selection}"))
-}
-
-/// Runs one seed twice. What `atoll sim` prints on its standard output is a function of the seed
-/// and the build, so the two outputs are equal byte for byte.
-pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
-    let simulate = || -> Result<_> {
-        let mut run = Command::new(atoll()?);
-        run.args(["sim", "--seed", "1"]).stderr(Stdio::inherit());
-        run.output().context("cannot start atoll")
-    };
-    let (first, second) = (simulate()?, simulate()?);
-    print!("{}", String::from_utf8_lossy(&first.stdout));
-    ensure!(first.status.success(), "`atoll sim --seed 1` ended with {}", first.status);
-    ensure!(first.stdout == second.stdout, "two runs of seed 1 printed different traces");
-    Ok(())
 }
 
 /// Runs a node into those limits of the manual that need much data.
@@ -96,9 +82,10 @@ pub(crate) fn reach_large_limits(root: &Path) -> Result<()> {
     ))
 }
 
-/// Runs seeds until the simulator has used each exemption of its checkers.
+/// Checks that each exemption of the simulator's checkers and of the tests of requests is needed.
 pub(crate) fn reach_exemptions(root: &Path) -> Result<()> {
-    require(&mut cargo_test(root, "--test sim -- --ignored each_exemption_is_needed"))
+    let tests = format!("--no-fail-fast {TARGETS} -- --ignored _exemption_is_needed");
+    require_in_memory(&mut cargo_test(root, &tests))
 }
 
 pub(crate) fn build_benchmark(root: &Path) -> Result<()> {
@@ -131,17 +118,4 @@ pub(crate) fn age_engine(_root: &Path) -> Result<()> {
     require(
         Command::new(target_folder()?.join("debug/examples/aging")).arg("100000").args(in_memory),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slowest_test_comes_first() {
-        let report = r#"<testsuite name="all" time="11.0">
-            <testcase name="a::quick" classname="x" timestamp="2000-01-01" time="1.5"/>
-            <testcase name="b::slow" classname="x" timestamp="2000-01-01" time="9.5"/>"#;
-        assert_eq!(slowest(report), [(9.5, "b::slow"), (1.5, "a::quick")]);
-    }
 }

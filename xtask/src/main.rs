@@ -1,10 +1,11 @@
 //! `cargo x`: the project's own tasks.
 //!
-//! [`gate`] runs the checks that a change must pass, and [`soak`] searches for failures with new
-//! seeds. [`tidy`] has the rules that the compiler and clippy cannot check, over the files that
-//! [`tree`] lists.
+//! [`gate`] runs the checks that a change must pass, and [`changed`] selects some of them.
+//! [`soak`] searches for failures with new seeds. [`tidy`] has the rules that the compiler and
+//! clippy cannot check, over the files that [`tree`] lists.
 
 mod cargo;
+mod changed;
 mod clients;
 mod dist;
 mod flags;
@@ -13,11 +14,14 @@ mod image;
 mod lint;
 mod long_tests;
 mod modules;
+mod nextest;
 mod pgo;
+mod pinned_seeds;
 mod proxies;
 mod python;
 mod quick_tests;
 mod releases;
+mod report;
 mod scenarios;
 mod soak;
 mod test_folder;
@@ -35,17 +39,21 @@ use anyhow::{Context, Result, bail, ensure};
 const HELP: &str = "\
 usage: cargo x <task>
 
-gates:
-  check    formatting, the rules of `tidy` and the quick tests
-  ci       all other checks of a change; `.ci/run` installs their programs and runs both gates
+while you edit:
+  test     the unit and integration tests of one crate: CRATE [NAME...]
+  sim      simulator seeds, without a build of the server: [SEED or FROM..TO] [faults=crash,pause]
+
+checks:
+  changed  the steps of the gates that your change can break: [--since origin/main]
+  lint     the first gate: formats, lints and types
+  check    the second gate: rustfmt, the rules of `tidy` and the quick tests
+  ci       the third gate: all other tests; `.ci/run` installs their programs and runs all gates
   soak     new seeds, generated input, applications and Spark: [--minutes 20] [--seed N]
 
-parts of `check` and `ci`:
+parts of the gates:
   tidy     dependencies between crates and modules, links in documents, the released Rust API
-  lint     formatting, clippy, ruff, mypy, actionlint, cargo-deny and the minimal client
   doc      rustdoc of the workspace, warnings denied
   long     the tests with real processes and the simulations: [NAME...]
-  sim      one simulator seed twice, the two traces compared
   walk     ten million steps of the consensus core's random walk
   python   the Python package: lints, its released API, its wheel and the tests of the wheel;
            the examples of the manual; the packages of `dist`, from the builds of the tests
@@ -65,7 +73,7 @@ parts of `soak`:
   website  builds the site as `docs` does; tries its search in Chromium, and its OpenAPI description
   image    builds the container image, and runs the nodes of the Kubernetes manifest; needs root
   exemptions
-           checks that the simulator still needs each exemption of its checkers
+           checks that the simulator and the tests of requests still need each of their exemptions
   limits   runs a node into the limits of the manual that need much data
   aging    ages an engine by 100,000 flushes, and compares it with a young one
   size     runs `atoll-bench size` with a tenth of its data
@@ -75,8 +83,11 @@ parts of `soak`:
            rolling upgrades from the releases before the last
 
 other tasks:
+  pin-seeds
+           finds a seed for each injected bug of the simulator that its pinned seed no longer catches
+  report   the times of the last steps, and their slowest tests
   background
-           the steps that `ci` runs beside its tests, at the lowest priority: --stage N
+           the steps that a gate runs beside its others, at the lowest priority: --stage N
   docs     the manual as a site with search and references, in target/website/site; needs micromamba,
            Python 3.11 and Node 20: [--binary FILE] takes the help of this binary instead of a build
   dist     the tarball, Debian package and wheel of a release, with checksums; takes half an hour:
@@ -101,8 +112,22 @@ fn main() -> ExitCode {
 }
 
 fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
+    match task {
+        "help" | "--help" | "-h" => {
+            println!("{HELP}");
+            Ok(())
+        }
+        "report" => no_options(task, arguments).and_then(|()| report::print()),
+        "test" => quick_tests::run_crate(root, arguments),
+        "sim" => long_tests::run_seeds(root, arguments),
+        _ => report::print_after(|| run_steps(root, task, arguments)),
+    }
+}
+
+fn run_steps(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
     use gate::*;
     let steps: &[Step] = match task {
+        "changed" => return changed::run(root, arguments),
         "soak" => return soak::run(root, arguments),
         "dist" => return dist::run(root, arguments),
         "docs" => return website::run(root, arguments),
@@ -112,19 +137,19 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
             let [seed] = flags::numbers(arguments, ["--seed"])?;
             return soak::fuzz(root, seed.unwrap_or(1));
         }
-        "check" => CHECK,
-        "ci" => return no_options(task, arguments).and_then(|()| ci(root)),
+        "lint" => return no_options(task, arguments).and_then(|()| Gate::Lint.run(root)),
+        "check" => return no_options(task, arguments).and_then(|()| Gate::Check.run(root)),
+        "ci" => return no_options(task, arguments).and_then(|()| Gate::Ci.run(root)),
         "background" => {
             let [stage] = flags::numbers(arguments, ["--stage"])?;
             return run_background(root, stage.context("--stage is missing")?);
         }
+        "pin-seeds" => &[("search for seeds", pinned_seeds::write)],
         "tidy" => &[TIDY, RELEASED_API],
-        "lint" => &[FORMAT, PYTHON_LINTS, WORKFLOWS, DEPENDENCIES, CLIPPY, MINIMAL_CLIENT],
         "doc" => &[DOC],
-        "sim" => &[BUILD_LONG_TESTS, SIMULATE],
         "walk" => &[BUILD_LONG_TESTS, WALK],
-        "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],
-        "typescript" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, TEST_TYPESCRIPT],
+        "python" => &[PYTHON_PACKAGE_LINTS, BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],
+        "typescript" => &[BUILD_TYPESCRIPT, TYPESCRIPT_LINTS, BUILD_LONG_TESTS, TEST_TYPESCRIPT],
         "scenarios" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, BUILD_WHEEL, SCENARIOS],
         "default-build" => &[BUILD_WHEEL, DEFAULT_BUILD],
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
@@ -138,10 +163,6 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "limits" => &[LIMITS],
         "aging" => &[BUILD_LONG_TESTS, AGING],
         "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
-        "help" | "--help" | "-h" => {
-            println!("{HELP}");
-            return Ok(());
-        }
         other => bail!("there is no task `{other}`\n\n{HELP}"),
     };
     no_options(task, arguments)?;

@@ -7,9 +7,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cargo::{cargo, command, require, target_folder};
 use crate::test_folder::require_in_memory;
-use crate::{long_tests, releases};
+use crate::{long_tests, releases, report};
 
 const INSTALL: &str = "-m pip install --quiet --no-compile --disable-pip-version-check";
+const REQUIREMENTS: &str = "--requirement tests/requirements.txt";
 
 /// Whether the machine can run the steps. In CI they fail instead of skipping.
 pub(crate) fn is_possible() -> bool {
@@ -23,29 +24,35 @@ pub(crate) fn is_possible() -> bool {
     is_possible
 }
 
-/// Lints the package, compares its API with that of the last release, and installs its wheel with
-/// the packages that its tests need.
-pub(crate) fn build(root: &Path) -> Result<()> {
+/// Lints the package, and compares its API with that of the last release.
+pub(crate) fn lint(root: &Path) -> Result<()> {
     if !is_possible() {
         return Ok(());
     }
-    let (package, folder) = (root.join("python"), folder()?);
-    install(root, "--requirement tests/requirements.txt")?;
+    require(&mut command(&root.join("python"), &["fmt", "--check"]))?;
+    install(root, REQUIREMENTS)?;
     for name in ["atoll", "pyspark_atoll"] {
         let check = format!("-m griffe check {name} --search python --against {}", releases::LAST);
         require(python(root, &check)?.current_dir(root))?;
     }
-    require(&mut command(&package, &["fmt", "--check"]))?;
+    require(&mut python(root, "generate.py --check")?)?;
+    let mypy = "-m mypy --strict atoll pyspark_atoll benchmark.py generate.py ../examples";
+    require(python(root, mypy)?.env("MYPY_CACHE_DIR", folder()?.join("mypy")))
+}
+
+/// Installs the package's wheel with the packages that its tests need, and checks its stubs.
+pub(crate) fn build(root: &Path) -> Result<()> {
+    if !is_possible() {
+        return Ok(());
+    }
+    install(root, REQUIREMENTS)?;
     // Clippy is the compiler of this build. Run alone, it would compile all dependencies again.
     let mut maturin = maturin(root, "dev")?;
     maturin.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
     require(maturin.args(["--", "-D", "warnings"]))?;
     let wheel = wheel_of("dev")?;
     require(python(root, &format!("{INSTALL} --force-reinstall --no-index"))?.arg(wheel))?;
-    require(&mut python(root, "generate.py --check")?)?;
-    let mypy = "-m mypy --strict atoll pyspark_atoll benchmark.py generate.py ../examples";
-    require(python(root, mypy)?.env("MYPY_CACHE_DIR", folder.join("mypy")))?;
-    require(python(root, "-m mypy.stubtest atoll._native")?.current_dir(&folder))
+    require(python(root, "-m mypy.stubtest atoll._native")?.current_dir(folder()?))
 }
 
 /// Builds the wheel for a release, still without the binary `atoll`, and returns its path.
@@ -63,7 +70,7 @@ pub(crate) fn wheel_of(profile: &str) -> Result<PathBuf> {
 
 /// The tests mostly wait for their clusters, so four run at once even on two cores.
 pub(crate) fn test(root: &Path) -> Result<()> {
-    let selection = "--ignore=test_spark.py --numprocesses=4 --dist=worksteal --durations=10";
+    let selection = "--ignore=test_spark.py --numprocesses=4 --dist=worksteal";
     pytest(root, &long_tests::atoll()?, selection)
 }
 
@@ -93,7 +100,8 @@ pub(crate) fn pytest_in(root: &Path, tests: &str, atoll: &Path, selection: &str)
         return Ok(());
     }
     let mut pytest = python(root, &format!("-m pytest -p no:cacheprovider {selection}"))?;
-    pytest.current_dir(root.join(tests));
+    let suite = tests.split('/').next().unwrap_or(tests);
+    pytest.current_dir(root.join(tests)).arg("--junit-xml").arg(report::junit_file(suite)?);
     require_in_memory(pytest.env("ATOLL_BIN", atoll))
 }
 

@@ -1,11 +1,12 @@
-//! The tests of `cargo x check`. Cargo runs them, and the long tests reuse their build.
+//! The tests of `cargo x check`. The long tests reuse their build.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{TEST_BUILD, cargo, require};
+use crate::cargo::{SERVER_BUILD, TEST_BUILD, cargo, require};
+use crate::nextest::{self, Profile};
 use crate::test_folder::require_in_memory;
 use crate::tree::Tree;
 
@@ -45,13 +46,19 @@ pub(crate) fn build(root: &Path) -> Result<()> {
     require(&mut cargo_test(root, &format!("--no-run --test processes {targets}")))
 }
 
+/// Nextest reports the time of each test, but README's command must work without it.
 pub(crate) fn run(root: &Path) -> Result<()> {
+    if nextest::is_installed(root) {
+        return run_matching(root, "all()");
+    }
     let targets = targets(&Tree::load(root)?);
     require(&mut cargo_test(root, &format!("--no-fail-fast {targets}")))
 }
 
-pub(crate) fn run_doc_tests(root: &Path) -> Result<()> {
-    require(&mut cargo_test(root, "--doc"))
+/// Runs the unit and integration tests that nextest's `filterset` selects.
+pub(crate) fn run_matching(root: &Path, filterset: &str) -> Result<()> {
+    let targets = format!("--no-tests=warn {}", targets(&Tree::load(root)?));
+    nextest::run(root, Profile::Quick, &targets, filterset)
 }
 
 /// These tests mostly wait, so four run at once even on two cores.
@@ -61,6 +68,28 @@ pub(crate) fn run_process_tests(root: &Path) -> Result<()> {
     require_in_memory(tests.args(PROCESS_TESTS))
 }
 
+/// Nextest's filterset of the quick tests with real processes.
+pub(crate) fn process_filterset() -> String {
+    let tests: Vec<String> = PROCESS_TESTS.iter().map(|name| format!("test(={name})")).collect();
+    tests.join(" | ")
+}
+
+pub(crate) fn run_doc_tests(root: &Path) -> Result<()> {
+    require(&mut cargo_test(root, "--doc"))
+}
+
+/// `cargo x test`: builds and runs the quick tests of one crate. The arguments after its name go to
+/// the test binaries.
+pub(crate) fn run_crate(root: &Path, arguments: &[String]) -> Result<()> {
+    let (name, filters) = arguments.split_first().context("name a crate, such as `node`")?;
+    let name = name.trim_start_matches("atoll-");
+    let (tree, folder) = (Tree::load(root)?, format!("crates/{name}/"));
+    ensure!(tree.exists(&format!("{folder}src/lib.rs")), "there is no library in {folder}");
+    let targets = format!("--lib{}", integration_targets(&tree, &folder));
+    let line = format!("test {SERVER_BUILD} --package atoll-{name} --no-fail-fast {targets} --");
+    require(cargo(root, &line).arg("--format=terse").args(filters))
+}
+
 /// `cargo test` on the build that all tests share.
 pub(crate) fn cargo_test(root: &Path, arguments: &str) -> Command {
     cargo(root, &format!("test --quiet {TEST_BUILD} {arguments}"))
@@ -68,14 +97,21 @@ pub(crate) fn cargo_test(root: &Path, arguments: &str) -> Command {
 
 /// Cargo's flags for all test binaries except `processes` and `sim`, which take long.
 fn targets(tree: &Tree) -> String {
-    let names = tree.files().filter_map(|(path, _)| {
-        match path.strip_suffix(".rs")?.split('/').collect::<Vec<_>>()[..] {
-            ["crates", _, "tests", name] | ["crates", _, "tests", name, "main"] => Some(name),
-            _ => None,
-        }
-    });
+    format!("--lib --bins{}", integration_targets(tree, "crates/"))
+}
+
+/// The same for only the integration tests, of the crates whose paths begin with `prefix`.
+fn integration_targets(tree: &Tree, prefix: &str) -> String {
+    let paths = tree.files().map(|(path, _)| path).filter(|path| path.starts_with(prefix));
+    let names =
+        paths.filter_map(
+            |path| match path.strip_suffix(".rs")?.split('/').collect::<Vec<_>>()[..] {
+                ["crates", _, "tests", name] | ["crates", _, "tests", name, "main"] => Some(name),
+                _ => None,
+            },
+        );
     let quick = names.filter(|name| !["processes", "sim"].contains(name));
-    quick.fold("--lib --bins".to_owned(), |flags, name| format!("{flags} --test {name}"))
+    quick.map(|name| format!(" --test {name}")).collect()
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path, options: Options) -> Result<()> {
     let tests: Vec<&str> = options.tests().collect();
     let each = options.seconds.div_ceil(tests.len() as u64);
     require(
-        long_tests::process_tests(root, "--exact")
+        long_tests::process_tests(root, "--include-ignored --exact")
             .args(tests.iter().map(|test| format!("torture::{test}")))
             .env("ATOLL_TORTURE_SECONDS", each.to_string())
             .env("ATOLL_TORTURE_SEED", options.seed.to_string()),

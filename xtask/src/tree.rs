@@ -81,7 +81,8 @@ impl Tree {
     }
 }
 
-fn git(root: &Path, args: &[&str]) -> Result<String> {
+/// What git prints with these arguments.
+pub(crate) fn git(root: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new("git").current_dir(root).args(args).output();
     let output = output.context("cannot start git")?;
     ensure!(output.status.success(), "git {} ended with {}", args[0], output.status);

@@ -14,6 +14,9 @@ const MARK: &str = "cov_mark!(\"exempt: ";
 const DISTANCE_MAX: usize = 6;
 
 pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
+    for place in PLACES.iter().filter(|place| !tree.exists(place.trim_end_matches('/'))) {
+        found.push(Finding::new("exemptions", place, 0, "is missing, so no quote is checked"));
+    }
     let is_checked = |path: &str| PLACES.iter().any(|place| path.starts_with(place));
     for (path, text) in tree.files().filter(|(path, _)| is_checked(path)) {
         let lines: Vec<&str> = text.lines().collect();
@@ -47,7 +50,8 @@ mod tests {
     use super::*;
 
     fn findings(source: &str) -> usize {
-        let files = [("docs/a.md", "A read may\nbe stale."), ("crates/sim/src/a.rs", source)];
+        let page = ("docs/a.md", "A read may\nbe stale.");
+        let files = [page, ("crates/sim/src/a.rs", source), (PLACES[1], "")];
         let mut found = Vec::new();
         check(&Tree::of(&files), &mut found);
         found.len()

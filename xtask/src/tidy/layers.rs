@@ -53,7 +53,7 @@ const EDGES: &[(&str, &str, &str)] = &[
 ];
 
 /// Crates without IO; `lints` checks their clippy rules.
-pub(super) const PURE: &[&str] = &[
+pub(crate) const PURE: &[&str] = &[
     "base",
     "api",
     "raft",
@@ -147,7 +147,7 @@ fn layer_of(name: &str) -> Option<u8> {
 }
 
 /// The names of all dependencies, also those of targets, by their package names.
-fn dependencies(manifest: &Table) -> Vec<String> {
+pub(crate) fn dependencies(manifest: &Table) -> Vec<String> {
     let targets = manifest.get("target").and_then(|t| t.as_table());
     let per_target = targets.into_iter().flat_map(|t| t.values()).filter_map(|t| t.as_table());
     let mut found = Vec::new();

@@ -294,5 +294,8 @@ fn simulator_prints_the_same_for_the_same_seed() {
     let folder = tempfile::tempdir().unwrap();
     let sh = Shell { folder: folder.path(), endpoint: String::new() };
     let printed = |seed| sh.text(&["sim", "--seed", seed]);
-    assert_eq!(printed("1"), printed("1"));
+    let trace = |text: &str| text.lines().next()?.split(", trace ").nth(1).map(str::to_owned);
+    let first = printed("1");
+    assert_eq!(first, printed("1"));
+    assert_ne!(trace(&first), trace(&printed("2")));
 }

@@ -339,6 +339,7 @@ async fn every_json_request_is_refused_recorded_and_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts dozens of nodes: `cargo x exemptions` runs it"]
 async fn every_exemption_is_needed() {
     let node = Node::start().await;
     let mut requests = all_requests();

@@ -49,6 +49,7 @@ async fn three_processes_are_tortured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a further size: `cargo x torture` runs it"]
 async fn five_processes_are_tortured() {
     torture(5).await;
 }
