@@ -69,7 +69,8 @@ pub(crate) fn clippy(root: &Path) -> Result<()> {
     const FEATURES: &str =
         "--all-features --test raft --test state_machine --test job --test sim --example walk";
     for targets in ["--all-targets", FEATURES] {
-        let line = format!("clippy --quiet --locked --workspace {targets} -- -D warnings");
+        let line =
+            format!("clippy --quiet --keep-going --locked --workspace {targets} -- -D warnings");
         require(&mut cargo(root, &line))?;
     }
     Ok(())

@@ -26,6 +26,7 @@ fn pinned_seed(case: &str) -> Option<u64> {
 }
 
 /// Each case has a file of its own, because the tests run at the same time. `cargo x` reads them.
+#[expect(clippy::disallowed_methods, reason = "the file is written after the simulation")]
 fn record(case: &str, seed: u64) {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("caught-seeds");
     std::fs::create_dir_all(&folder).expect("a folder for the seeds");
