@@ -284,6 +284,11 @@ bugs! {
     CounterDeletedTwice,
 }
 
+impl InjectedBug {
+    /// Bugs that Atoll itself has had. Ordinary random runs must catch them.
+    pub const PAST: &[Self] = &[];
+}
+
 /// True when this bug is injected on this thread; constant `false` in shipped builds.
 #[macro_export]
 macro_rules! injected_bug {

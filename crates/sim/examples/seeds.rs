@@ -1,8 +1,11 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
 //! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]
-//! [only=leaderless] [mark=exempt]`. With `mark`, each run lists its marks that begin with that word.
+//! [only=leaderless] [mark=exempt] [with=knobs]`. With `mark`, each run lists its marks that begin with
+//! that word. `with` names all optional parts of the runs. `bug` also takes the name of an
+//! `InjectedBug`, in a build with the feature `injected-bugs`.
 
-use atoll_sim::{FaultKind, Options, Outcome, Script, ShellBug, run};
+use atoll_base::injected_bug::InjectedBug;
+use atoll_sim::{Extra, FaultKind, Options, Outcome, Script, ShellBug, run};
 
 /// The server's allocator.
 #[global_allocator]
@@ -26,7 +29,20 @@ fn main() {
             "nodes" => options.nodes = value.parse().ok(),
             "lines" => options.lines_max = value.parse().expect("a number of lines"),
             "steps" => options.steps_max = value.parse().expect("a number of events"),
-            "bug" => options.shell_bug = Some(ShellBug::from_name(value).expect("a known bug")),
+            "bug" => {
+                let mut bugs = InjectedBug::ALL.iter().copied();
+                options.injected_bug = bugs.find(|bug| format!("{bug:?}") == value);
+                options.shell_bug = ShellBug::from_name(value);
+                assert!(
+                    options.injected_bug.is_some() || options.shell_bug.is_some(),
+                    "no such bug"
+                );
+            }
+            "with" => {
+                let names = value.split(',').filter(|name| !name.is_empty());
+                let extras = names.map(|name| Extra::from_name(name).expect("a known part"));
+                options.extras = Some(extras.collect());
+            }
             "script" => {
                 let text = std::fs::read_to_string(value).expect("a script can be read");
                 options.script = Some(Script::read(&text).expect("a script").into());

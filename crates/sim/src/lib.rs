@@ -27,6 +27,7 @@ pub mod check;
 mod client;
 pub mod clock;
 mod errors;
+mod extra;
 mod fabric;
 pub mod faults;
 pub mod history;
@@ -53,6 +54,7 @@ pub mod value;
 mod world;
 
 pub use atoll_raft_steps as raft_steps;
+pub use extra::Extra;
 pub use faults::FaultKind;
 pub use models::{cache, jobs, subjects, transactions};
 pub use options::Options;

@@ -201,7 +201,7 @@ impl Mix {
 
 /// In a seventh of the runs without a script, and in all that must catch their bug.
 fn wants_cancels(options: &Options) -> bool {
-    match options.injected_bug {
+    match options.steered_bug() {
         None => options.shell_bug.is_none() && options.script.is_none() && options.seed % 7 == 5,
         Some(bug) => matches!(bug, InjectedBug::CancelledJobKept),
     }
@@ -209,7 +209,7 @@ fn wants_cancels(options: &Options) -> bool {
 
 /// In a seventh of the runs, and in all that must catch one of their bugs.
 fn wants_controls(options: &Options) -> bool {
-    match options.injected_bug {
+    match options.steered_bug() {
         None => options.shell_bug.is_none() && options.seed % 7 == 3,
         Some(bug) => matches!(
             bug,
@@ -229,7 +229,7 @@ fn wants_time_user(options: &Options) -> bool {
     use FaultKind::{Sleep, WallJump, WrongClock, WrongMajority};
     let sets_clocks =
         |kind: &FaultKind| [WallJump, WrongClock, WrongMajority, Sleep].contains(kind);
-    match options.injected_bug {
+    match options.steered_bug() {
         None if options.shell_bug.is_some() => false,
         None if options.faults == FaultKind::ALL => {
             Rng::new(options.seed ^ TIME_USER_SEED).chance(1, 2)
@@ -244,18 +244,16 @@ fn wants_time_user(options: &Options) -> bool {
 /// In every run whose chosen faults include one, and otherwise in a third of the runs. A run that
 /// must catch an injected bug has them only if they are chosen.
 fn wants_half_failures(options: &Options) -> bool {
-    let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
     match options.faults == FaultKind::ALL {
-        true => is_plain && Rng::new(options.seed ^ HALF_FAILURES_SEED).chance(1, 3),
+        true => options.is_ordinary() && Rng::new(options.seed ^ HALF_FAILURES_SEED).chance(1, 3),
         false => options.faults.iter().any(|kind| kind.is_half_failure()),
     }
 }
 
 /// One run in four with all faults has backlogs, and every run that has only slow syncs.
 fn wants_backlogs(options: &Options) -> bool {
-    let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
     match options.faults == FaultKind::ALL {
-        true => is_plain && Rng::new(options.seed ^ BACKLOGS_SEED).chance(1, 4),
+        true => options.is_ordinary() && Rng::new(options.seed ^ BACKLOGS_SEED).chance(1, 4),
         false => options.faults == [FaultKind::DiskStall],
     }
 }

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_base::Rng;
 use atoll_base::injected_bug::InjectedBug;
 
+use crate::extra::Extra;
 use crate::faults::FaultKind;
 use crate::script::Script;
 use crate::shell_bug::ShellBug;
@@ -18,6 +20,9 @@ pub struct Options {
     pub nodes: Option<usize>,
     /// The enabled kinds of faults.
     pub faults: Vec<FaultKind>,
+    /// The optional parts of the run. The seed chooses them only in a run without a script that is
+    /// not steered towards a bug.
+    pub extras: Option<Vec<Extra>>,
     /// The number of events after which the run stops as unfinished.
     pub steps_max: u64,
     /// The length of the fault phase.
@@ -40,6 +45,7 @@ impl Options {
             seed,
             nodes: None,
             faults: FaultKind::ALL.to_vec(),
+            extras: None,
             steps_max: 20_000_000,
             duration: None,
             shell_bug: None,
@@ -47,5 +53,26 @@ impl Options {
             script: None,
             lines_max: 0,
         }
+    }
+
+    /// The random stream of an optional part, if the run has that part.
+    #[must_use]
+    pub fn rng_for(&self, extra: Extra) -> Option<Rng> {
+        let (is_drawn, rng) = extra.draw(self.seed);
+        let has_extra = match &self.extras {
+            Some(extras) => extras.contains(&extra),
+            None => is_drawn && self.is_ordinary() && self.script.is_none(),
+        };
+        has_extra.then_some(rng)
+    }
+
+    /// The injected bug whose workloads the run must have. Atoll's own past bugs get no such help.
+    pub(crate) fn steered_bug(&self) -> Option<InjectedBug> {
+        self.injected_bug.filter(|bug| !InjectedBug::PAST.contains(bug))
+    }
+
+    /// Whether the run is not steered towards a bug. A steered run leaves out what only takes time.
+    pub(crate) fn is_ordinary(&self) -> bool {
+        self.steered_bug().is_none() && self.shell_bug.is_none()
     }
 }

@@ -146,9 +146,7 @@ impl World {
         let mut shape = Shape::random(&mut rng, options.nodes, options.duration);
         let mut settings = lane_settings(&mut rng, options.seed);
         let script = options.script.as_deref();
-        // Runs that must catch an injected bug save the time.
-        let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
-        shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4)
+        shape.empties = options.is_ordinary() && script.is_none() && options.seed.is_multiple_of(4)
             || options.injected_bug == Some(InjectedBug::DamagedValueStopsReplica);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
         shape.has_false_alarm =

@@ -1,0 +1,57 @@
+//! The optional parts of a run.
+//!
+//! Each part draws from a random stream of its own. So a new part changes only the runs that have
+//! it, and a failed seed can be repeated without a part to see whether the failure needs it.
+
+use atoll_base::Rng;
+use atoll_base::checksum::crc32c;
+
+macro_rules! extras {
+    ($($(#[$doc:meta])* $extra:ident = $name:literal, $percent:literal;)*) => {
+        /// A part that only some runs have.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Extra {
+            $($(#[$doc])* $extra,)*
+        }
+
+        impl Extra {
+            /// Every part.
+            pub const ALL: &[Self] = &[$(Self::$extra,)*];
+
+            /// The part's name on the command line.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$extra => $name,)*
+                }
+            }
+
+            /// The percentage of the seeds that have this part.
+            fn percent(self) -> u64 {
+                match self {
+                    $(Self::$extra => $percent,)*
+                }
+            }
+        }
+    };
+}
+
+// Each line has the name of a part, and the percentage of the seeds that have it.
+extras! {
+    /// Some budgets, batch sizes and thresholds of the cores are tiny.
+    Knobs = "knobs", 50;
+}
+
+impl Extra {
+    /// The part with this name, if there is one.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|extra| extra.name() == name)
+    }
+
+    /// Whether `seed` chooses this part, and the part's random stream.
+    pub(crate) fn draw(self, seed: u64) -> (bool, Rng) {
+        let mut rng = Rng::new(seed ^ u64::from(crc32c(self.name().as_bytes())) << 32);
+        (rng.chance(self.percent(), 100), rng)
+    }
+}
