@@ -1,5 +1,5 @@
-//! Known bugs of other systems that can be injected into the product's crates, to prove that the
-//! simulator's checkers catch them.
+//! Known bugs of other systems and of Atoll's own past that can be injected into the product's
+//! crates, to prove that the simulator's checkers catch them.
 //!
 //! `injected_bug!(LogCutTooFar)` is `false` at compile time without the feature `injected-bugs`.
 //! With it, it is true only on a thread that enabled that bug ([`inject`]). The Raft core has its
@@ -282,11 +282,43 @@ bugs! {
 
     /// A counter forgets a sum of zero, so a delete misses additions that another one has seen in part.
     CounterDeletedTwice,
+
+    /// A shard with entries and reads left is listed twice for the next turn.
+    BusyShardListedTwice,
+    /// After a restart, a log that conflicts with an installed snapshot is kept if it is longer.
+    ConflictingLogKept,
+    /// A follower does not notice that its disk has lost entries that it has acknowledged.
+    LostWritesUnnoticed,
+    /// A late request to retire a replica deletes it, although its group has added it again.
+    ReaddedReplicaRetired,
+    /// A member that has missed a split does not vote in the new shard.
+    MissedSplitCostsVote,
+    /// A primary that lacks its backups keeps its watches, which fall silent.
+    CutOffPrimaryKeepsWatches,
+    /// A leaderless quorum write replaces only the versions that its own replica has.
+    QuorumWriteUnconfirmed,
+    /// The repeat of an applied write gets a final refusal at a full quota or disk.
+    RepeatRefusedWithoutSpace,
+    /// A transaction with stream steps in one shard does not ask the shard of its guard's lock.
+    StreamStepUnguarded,
+    /// A late acknowledgement settles a newer message that has the same offset.
+    LateAckSettlesNewMessage,
 }
 
 impl InjectedBug {
     /// Bugs that Atoll itself has had. Ordinary random runs must catch them.
-    pub const PAST: &[Self] = &[];
+    pub const PAST: &[Self] = &[
+        Self::BusyShardListedTwice,
+        Self::ConflictingLogKept,
+        Self::LostWritesUnnoticed,
+        Self::ReaddedReplicaRetired,
+        Self::MissedSplitCostsVote,
+        Self::CutOffPrimaryKeepsWatches,
+        Self::QuorumWriteUnconfirmed,
+        Self::RepeatRefusedWithoutSpace,
+        Self::StreamStepUnguarded,
+        Self::LateAckSettlesNewMessage,
+    ];
 }
 
 /// True when this bug is injected on this thread; constant `false` in shipped builds.

@@ -158,8 +158,10 @@ impl RaftCore {
         }
         self.check_acknowledged(commit);
         // Entries of earlier terms may be ones that a lost write had replaced.
-        let matched = if self.log.last_term() == self.term { commit } else { self.verified };
-        self.commit_to(commit.min(matched));
+        let is_matched = self.log.last_term() == self.term
+            || commit <= self.verified
+            || atoll_base::injected_bug!(LostWritesUnnoticed);
+        self.commit_to(if is_matched { commit } else { self.verified });
         if round > 0 && !self.report_loss(t, from) {
             self.send(t, from, Body::HeartbeatReply { round });
         }

@@ -123,7 +123,7 @@ impl RaftCore {
     /// Starts a recovery that keeps the state and the rest of the log. Without a new generation,
     /// the leader would never send the missing entries again.
     pub(crate) fn on_acknowledgement_forgotten(&mut self) {
-        if !self.is_recovering() {
+        if !self.is_recovering() && !atoll_base::injected_bug!(LostWritesUnnoticed) {
             atoll_base::cov_mark!("a follower had forgotten an acknowledgement");
             self.log_loss = LogLoss::Votes;
             self.begin_log_generation();

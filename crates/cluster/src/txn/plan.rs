@@ -6,7 +6,7 @@ use atoll_api::{
     Compare, DeleteOp, Guard, KeyEnd, PartKey, RangeQuery, StepTarget, StreamStep, TxnOp, TxnStep,
     stream_home,
 };
-use atoll_base::{Code, Failure, KeyspaceId, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, ShardId, injected_bug};
 use bytes::Bytes;
 
 use crate::descriptor::Descriptor;
@@ -92,7 +92,8 @@ impl Plan {
         if is_one && !self.guards.is_empty() && self.whole().has_stream_steps() {
             for guard in &self.guards {
                 let shard = find(guard.keyspace, &guard.lock)?.shard;
-                is_one &= shard == home || shard == ShardId::SYSTEM;
+                is_one &=
+                    shard == home || shard == ShardId::SYSTEM || injected_bug!(StreamStepUnguarded);
             }
         }
         if is_one {

@@ -244,7 +244,9 @@ impl Lane {
         let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
         let only_state_lost = unfinished && damage.is_none();
         let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
-        let missed_start = has_complete_log && (is_empty || unfinished);
+        let missed_start = has_complete_log
+            && (is_empty || unfinished)
+            && !(descriptor.parent.is_some() && injected_bug!(MissedSplitCostsVote));
         let before_log = recovered.log.first_index().prev();
         let is_behind = held.as_ref().is_ok_and(|it| it.applied().0 < before_log);
         let kept_votes = (is_empty || unfinished || is_behind)
@@ -518,7 +520,8 @@ fn classify(
     let last = log.last_index();
     let mut log_state = LogState::Intact;
     // A snapshot also replaces a longer log whose uncommitted entries conflict with it.
-    if applied > last || log.term(applied).is_some_and(|logged| logged != term) {
+    let conflicts = log.term(applied).is_some_and(|logged| logged != term);
+    if applied > last || conflicts && !injected_bug!(ConflictingLogKept) {
         log_state =
             if snapshot == Some((applied, term)) { LogState::NotReset } else { LogState::Lost };
         log.reset(applied, term);

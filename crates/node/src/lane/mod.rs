@@ -254,7 +254,7 @@ impl Lane {
         self.turn.stream_views.expire(self.turn.now);
         // A shard that is listed twice would apply its second batch without seeing the first.
         let mut busy = BTreeSet::new();
-        self.touched.retain(|shard| busy.insert(*shard));
+        self.touched.retain(|shard| busy.insert(*shard) || injected_bug!(BusyShardListedTwice));
         for shard in touched.drain(..) {
             self.settle(shard, &busy);
         }

@@ -16,7 +16,7 @@
 //! Until the log has dropped the shard, a restart may reopen the replica, with or without its data,
 //! and the request must be repeated. So the response waits for that log write too.
 
-use atoll_base::{Code, Epoch, Failure, LogWriteId, ShardId};
+use atoll_base::{Code, Epoch, Failure, LogWriteId, ShardId, injected_bug};
 use atoll_cluster::{Catalog, ConfirmedMembers, Descriptor, ResponseBody};
 use atoll_state_machine::SnapshotWriter;
 use atoll_storage::WriteBatch;
@@ -116,7 +116,7 @@ impl Lane {
             _ => atoll_base::cov_mark!("a retire request reached a member"),
         })?;
         let (known, peer_epoch) = (replica.descriptor.epoch, replica.peer_epoch);
-        if peer_epoch > known {
+        if peer_epoch > known && !injected_bug!(ReaddedReplicaRetired) {
             let text = format!(
                 "shard {shard} is at epoch {known} on node {node}, a peer has {peer_epoch}"
             );

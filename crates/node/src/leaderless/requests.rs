@@ -169,7 +169,11 @@ impl Running {
             {
                 self.check_reachable(caller, turn)?;
                 match op {
-                    LeaderlessOp::Write(writes) if is_local || !writes.iter().any(replaces_all) => {
+                    LeaderlessOp::Write(writes)
+                        if is_local
+                            || !writes.iter().any(replaces_all)
+                            || injected_bug!(QuorumWriteUnconfirmed) =>
+                    {
                         self.accept(writes, turn)
                     }
                     op if is_local => respond(self.read(&op, turn)?),

@@ -19,7 +19,7 @@ impl Replica {
         let core = self.group.core();
         let applies = self.state_machine().is_some()
             && self.incoming.is_none()
-            && !self.lacks_in_sync_replicas(turn);
+            && (!self.lacks_in_sync_replicas(turn) || injected_bug!(CutOffPrimaryKeepsWatches));
         let contact = &mut self.leader_contact;
         let durable = std::mem::replace(&mut contact.durable, core.durable());
         let has_led = std::mem::replace(&mut contact.is_leader, core.is_leader());

@@ -155,7 +155,9 @@ impl Replica {
         let has_many_keys = matches!(op, Op::Guarded(_))
             || matches!(op.describe().target, Target::Txn(_) | Target::Delete(_));
         let is_divided = refusal.code == Code::StaleEpoch && has_many_keys;
-        if !is_divided && refusal.code != Code::DiskFull {
+        if !is_divided
+            && (refusal.code != Code::DiskFull || injected_bug!(RepeatRefusedWithoutSpace))
+        {
             return None;
         }
         let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {

@@ -20,7 +20,7 @@ use atoll_api::pull_op::{
     TAKEN_MAX, VERDICTS_MAX, Verdict, WAITS_MAX,
 };
 use atoll_api::{Retention, is_dead_letters};
-use atoll_base::{Code, Failure, Feature, Timestamp};
+use atoll_base::{Code, Failure, Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
 use super::pull_state::{PullState, REPORTED};
@@ -374,7 +374,7 @@ impl StreamState {
                 };
                 let newest = self.added.newest.map_or(u64::MAX, |it| it.0);
                 let latest = if at == offset { stamp } else { newest };
-                if !(stamp..=latest).contains(&time) {
+                if !(stamp..=latest).contains(&time) && !injected_bug!(LateAckSettlesNewMessage) {
                     continue;
                 }
             }
