@@ -65,6 +65,8 @@ bugs! {
     KeptAliveTooLate,
     /// Fencing tokens of writes are not checked (known failure T26).
     FencingIgnored,
+    /// A transaction commits although another user has aborted it by its ticket (SESSION-8).
+    TicketAbortIgnored,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

@@ -38,6 +38,8 @@ macro_rules! extras {
 
 // Each line has the name of a part, and the percentage of the seeds that have it.
 extras! {
+    /// A client asks for the outcomes of its transactions by their tickets.
+    Tickets = "tickets", 15;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

@@ -3,6 +3,7 @@
 //! These bugs are injected in the inputs and outputs of lanes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use atoll_api::pull_op::PullOp;
 use atoll_api::{Command, Op, StreamOp, Unsettled};
@@ -43,8 +44,8 @@ pub(crate) struct Shell {
     /// The lane that takes no more turns.
     stuck: Option<(NodeId, LaneId)>,
     turns: u64,
-    /// Transactions that leaders reported as abandoned.
-    pub(crate) unsettled: Vec<Unsettled>,
+    /// Transactions that leaders reported as abandoned, with their users.
+    pub(crate) unsettled: Vec<(Unsettled, Option<Arc<str>>)>,
 }
 
 impl Shell {

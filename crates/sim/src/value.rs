@@ -24,8 +24,10 @@ pub const IMPORTED_FROM: u32 = KEYS_END;
 pub const LISTED: u32 = 4_900;
 /// Accounts between which transactions over several shards move money begin here.
 pub const TRADED_FROM: u32 = 4_950;
-/// Keys from here on belong to leases and go with them.
+/// Keys that belong to leases and go with them begin here.
 pub const LEASED_FROM: u32 = 5_000;
+/// The key that transactions with tickets write.
+pub const TICKETED: u32 = 6_000;
 
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]

@@ -45,6 +45,7 @@ pub(crate) mod size;
 pub mod splits;
 pub mod streams;
 pub mod subjects;
+pub(crate) mod tickets;
 pub mod transfers;
 pub(crate) mod true_time;
 pub mod versions;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use atoll_api::KeyValue;
-use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor};
 
 use crate::check::Violation;
@@ -38,6 +38,8 @@ pub(crate) struct Record {
     pub(crate) rebuilt: Option<NodeId>,
     /// The id of the last operation that the operator has sent.
     pub(crate) submitted: Option<u64>,
+    /// The cluster formats that the nodes knew at the last inspection.
+    pub(crate) formats: KnownFormats,
     pub(crate) history: History,
     pub(crate) observations: Vec<ObservedRevision>,
     pub(crate) rows: Vec<Row>,
@@ -56,6 +58,13 @@ pub(crate) struct Record {
     last_value: Value,
 }
 
+/// The oldest and the newest cluster format among the nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownFormats {
+    pub(crate) oldest: ClusterFormat,
+    pub(crate) newest: ClusterFormat,
+}
+
 /// A key-value pair of the workload as it was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pair {
@@ -64,6 +73,19 @@ pub(crate) struct Pair {
     pub(crate) amount: u64,
     pub(crate) revision: Revision,
     pub(crate) version: u64,
+}
+
+impl KnownFormats {
+    pub(crate) fn of(formats: impl Iterator<Item = ClusterFormat> + Clone) -> Self {
+        let oldest = formats.clone().min().unwrap_or(ClusterFormat::FIRST);
+        Self { oldest, newest: formats.max().unwrap_or(oldest) }
+    }
+}
+
+impl Default for KnownFormats {
+    fn default() -> Self {
+        Self::of(std::iter::empty())
+    }
 }
 
 impl Pair {

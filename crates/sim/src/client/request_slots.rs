@@ -221,7 +221,9 @@ impl<J> RequestSlots<J> {
                 return match answer.body {
                     Ok(body) => self.end(slot, Ok(body)),
                     Err(failure) => {
-                        ctx.record.check_failure(&failure);
+                        if !(retrying.may_be_denied && failure.code == Code::PermissionDenied) {
+                            ctx.record.check_failure(&failure);
+                        }
                         self.on_failure(slot, Some(failure), ctx)
                     }
                 };

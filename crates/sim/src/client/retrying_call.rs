@@ -22,6 +22,8 @@ pub(crate) struct RetryingCall {
     /// If set, `shard` is looked up by this key for each attempt.
     pub(crate) key: Option<PartKey>,
     pub(crate) call: Call,
+    /// Whether its user may lack the permission for it.
+    pub(crate) may_be_denied: bool,
 }
 
 /// How a call ended.
@@ -51,7 +53,8 @@ impl RetryingCall {
             RequestBody::Command(command) => Call::command(command),
             body => Call::of(body),
         };
-        Self { shard, epoch: Epoch::ZERO, body, timeout, node: None, key: None, call }
+        let (epoch, may_be_denied) = (Epoch::ZERO, false);
+        Self { shard, epoch, body, timeout, node: None, key: None, call, may_be_denied }
     }
 
     /// A call of a transaction's coordinator.

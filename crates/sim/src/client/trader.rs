@@ -124,12 +124,10 @@ impl Trader {
         }
     }
 
-    /// A leader reported these transactions.
-    pub(crate) fn report(&mut self, found: Vec<Unsettled>) {
-        for one in found {
-            if self.reports.len() < REPORTS_MAX && !self.reports.contains(&one) {
-                self.reports.push_back(one);
-            }
+    /// A leader reported this transaction.
+    pub(crate) fn report(&mut self, found: Unsettled) {
+        if self.reports.len() < REPORTS_MAX && !self.reports.contains(&found) {
+            self.reports.push_back(found);
         }
     }
 

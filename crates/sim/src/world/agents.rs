@@ -1,7 +1,9 @@
 //! The registry of simulated clients of all workloads. Events address them by number.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use atoll_api::Unsettled;
 use atoll_base::{Revision, Rng, ShardId};
 
 use crate::client::account_group::Group;
@@ -20,12 +22,15 @@ use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
 use crate::client::reserver::Reserver;
+use crate::client::ticket_user::TicketUser;
 use crate::client::time_user::TimeUser;
 use crate::client::trader::Trader;
 use crate::client::watcher::SimWatcher;
 use crate::client::worker::StreamUsers;
 use crate::client::{Client, ClientContext};
+use crate::extra::Extra;
 use crate::faults::Fault;
+use crate::options::Options;
 use crate::script::Script;
 use crate::shell::Shell;
 use crate::value::KEYS_END;
@@ -42,10 +47,18 @@ pub(super) struct Agents {
     pub(super) load: Option<Load>,
     others: Vec<Box<dyn Agent>>,
     pub(super) prober: Option<Prober>,
+    /// The agents of the optional parts come last, so that the others keep their numbers.
+    ticket_user: Option<TicketUser>,
 }
 
 impl Agents {
-    pub(super) fn new(shell: &Shell, script: Option<&Script>, rng: &mut Rng) -> Self {
+    pub(super) fn new(shell: &Shell, options: &Options, rng: &mut Rng) -> Self {
+        let mut agents = Self::without_extras(shell, options.script.as_deref(), rng);
+        agents.add_extras(shell, options);
+        agents
+    }
+
+    fn without_extras(shell: &Shell, script: Option<&Script>, rng: &mut Rng) -> Self {
         let (shape, shards) = (&shell.shape, &shell.user_shards()[..]);
         let mut numbers = 0_u32..;
         let mut number = || numbers.next().expect("numbers don't end");
@@ -127,7 +140,18 @@ impl Agents {
             others.push(Box::new(StreamUsers::with_cancels(number(), *shard, rng)));
         }
         let prober = Some(Prober::new(number()));
-        Self { clients, closers, watchers, trader, leaderless_user, load: None, others, prober }
+        let none = Self::default();
+        Self { clients, closers, watchers, trader, leaderless_user, others, prober, ..none }
+    }
+
+    fn add_extras(&mut self, shell: &Shell, options: &Options) {
+        let shards = shell.user_shards();
+        let groups = Group::all(&shell.shape, &shards);
+        let mut numbers = self.all().count() as u32..;
+        let mut part = |extra| options.rng_for(extra).and_then(|rng| Some((numbers.next()?, rng)));
+        if let Some((number, rng)) = part(Extra::Tickets) {
+            self.ticket_user = Some(TicketUser::new(number, groups.clone(), rng));
+        }
     }
 
     /// A load and the controller.
@@ -145,6 +169,20 @@ impl Agents {
 
     pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         self.all().for_each(|it| it.start(ctx));
+    }
+
+    /// Passes a transaction that a leader has reported to the agent that recovers it.
+    pub(super) fn recover(
+        &mut self,
+        found: Unsettled,
+        user: Option<Arc<str>>,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        match (&mut self.ticket_user, &mut self.trader) {
+            (Some(it), _) if it.has_begun(&found) => it.recover(found, user, ctx),
+            (_, Some(trader)) => trader.report(found),
+            _ => {}
+        }
     }
 
     /// No new work from now on.
@@ -169,7 +207,8 @@ impl Agents {
         let all = all.chain(self.leaderless_user.iter_mut().map(listed));
         let all = all.chain(self.load.iter_mut().map(listed));
         let all = all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent));
-        all.chain(self.prober.iter_mut().map(listed))
+        let all = all.chain(self.prober.iter_mut().map(listed));
+        all.chain(self.ticket_user.iter_mut().map(listed))
     }
 
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {

@@ -166,7 +166,7 @@ impl World {
         fabric.trace_line(format_args!("{settings:?}"));
         let nodes = nodes(&shape, &mut rng);
         let shell = Shell::new(shape, mix, settings, options.shell_bug, rng.fork());
-        let agents = Agents::new(&shell, script, &mut rng);
+        let agents = Agents::new(&shell, options, &mut rng);
         let mut world = Self::of(fabric, nodes, (shell, agents), schedule, rng);
         world.populate();
         world
@@ -304,9 +304,9 @@ impl World {
         if std::mem::take(&mut it.must_rebuild) {
             self.rebuild_engine(node);
         }
-        let unsettled = std::mem::take(&mut self.shell.unsettled);
-        if let Some(trader) = self.agents.trader.as_mut().filter(|_| !unsettled.is_empty()) {
-            trader.report(unsettled);
+        for (found, user) in std::mem::take(&mut self.shell.unsettled) {
+            let (agents, mut ctx) = self.ctx();
+            agents.recover(found, user, &mut ctx);
         }
     }
 

@@ -420,7 +420,7 @@ impl SimNode {
         output.leaders.clear();
         output.replicated.clear();
         output.marks_to_sweep.clear();
-        shell.unsettled.extend(output.unsettled.drain(..).map(|(found, _)| found));
+        shell.unsettled.append(&mut output.unsettled);
         if let Some((ticket, after)) = reported {
             self.send_all(after, fabric);
             self.give(lane, Input::Written { ticket, entries: Vec::new() }, fabric);

@@ -15,6 +15,7 @@ use crate::check::{Violation, placement, require};
 use crate::client::jobs::{Job, Then};
 use crate::client::prober::Prober;
 use crate::client::range_user::SCRATCH;
+use crate::client::record::KnownFormats;
 use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
 use crate::regions::Expected;
@@ -95,6 +96,7 @@ impl World {
         self.inspections += 1;
         self.observer.leaderless.quiet_inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
+        self.record.formats = KnownFormats::of(self.nodes.iter().map(|it| it.format));
         self.inspect_nodes(match self.inspections {
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
             n if n.is_multiple_of(COMPARE_EVERY) => CheckLevel::Compare,

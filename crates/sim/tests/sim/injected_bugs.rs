@@ -4,6 +4,7 @@
 mod clocks;
 mod copies;
 mod disks;
+mod workloads;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! How the commands of a caller use the sessions that are in memory.
 
 use atoll_api::{CommandId, IntentOp, Op, OwnedOp, Reply, Target, UserHash, stream_home};
-use atoll_base::ClientId;
+use atoll_base::{ClientId, injected_bug};
 use bytes::Bytes;
 
 use super::Admission;
@@ -52,7 +52,7 @@ impl ApplyBatch<'_> {
 
     /// Whether another user has aborted a new transaction. Its own session then keeps the refusal too.
     pub(crate) fn adopt_abort(&mut self, id: &CommandId, anchor: &Bytes) -> bool {
-        let is_aborted = self.is_ticket_aborted(id, anchor);
+        let is_aborted = self.is_ticket_aborted(id, anchor) && !injected_bug!(TicketAbortIgnored);
         if is_aborted {
             self.keep_reply(id, &aborted_reply());
         }

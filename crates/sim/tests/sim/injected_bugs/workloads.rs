@@ -1,0 +1,15 @@
+//! Bugs that only the workload of an optional part finds.
+
+use atoll_sim::Extra;
+
+use super::*;
+
+fn is_caught_by(extra: Extra, injected_bug: InjectedBug, checkers: &[&str]) {
+    let options = Options { extras: Some(vec![extra]), ..Options::new(0) };
+    is_caught_with(options, injected_bug, checkers);
+}
+
+#[test]
+fn commit_after_the_abort_of_its_ticket_is_caught() {
+    is_caught_by(Extra::Tickets, InjectedBug::TicketAbortIgnored, &["tickets"]);
+}
