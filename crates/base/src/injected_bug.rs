@@ -67,6 +67,8 @@ bugs! {
     FencingIgnored,
     /// A transaction commits although another user has aborted it by its ticket (SESSION-8).
     TicketAbortIgnored,
+    /// The waiters behind a cancelled request are not granted the lock (LOCK-3).
+    CancelGrantsNothing,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

@@ -40,6 +40,8 @@ macro_rules! extras {
 extras! {
     /// A client asks for the outcomes of its transactions by their tickets.
     Tickets = "tickets", 15;
+    /// Clients share a semaphore or a lock, cancel their waits and proclaim values.
+    Semaphores = "semaphores", 10;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

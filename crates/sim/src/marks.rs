@@ -164,6 +164,7 @@ pub const ALL: &[&str] = &[
     "a worker had a message for too long",
     "a worker of a consumer with limits crashed",
     "a worker's lease ended while it had messages",
+    "a workload started again because its id was forgotten",
     "a write completed for another suffix",
     "a write under an old token was refused",
     "a write waited because the time was disputed",

@@ -28,6 +28,8 @@ pub const TRADED_FROM: u32 = 4_950;
 pub const LEASED_FROM: u32 = 5_000;
 /// The key that transactions with tickets write.
 pub const TICKETED: u32 = 6_000;
+/// The name that is a semaphore, a lock or an election.
+pub const SEMAPHORE: u32 = 6_001;
 
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]

@@ -40,6 +40,7 @@ pub mod ranges;
 pub mod reads;
 pub(crate) mod regions;
 pub(crate) mod repeats;
+pub(crate) mod semaphores;
 pub mod serial;
 pub(crate) mod size;
 pub mod splits;

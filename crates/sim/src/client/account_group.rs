@@ -72,7 +72,7 @@ impl Group {
         found.expect("the workload waits for its keyspaces")
     }
 
-    fn keyspace(self, ctx: &ClientContext<'_>) -> Option<KeyspaceId> {
+    pub(super) fn keyspace(self, ctx: &ClientContext<'_>) -> Option<KeyspaceId> {
         match self {
             Self::Fixed(shard) => Some(ctx.shell.keyspace(shard)),
             Self::Moving(_) => Some(ctx.record.catalog.keyspace(SCRATCH)?.record.id),

@@ -34,6 +34,8 @@ pub(crate) mod record;
 pub(crate) mod request_slots;
 pub(crate) mod reserver;
 pub(crate) mod retrying_call;
+pub(crate) mod semaphore_user;
+pub(crate) mod sequential;
 pub(crate) mod ticket_user;
 pub(crate) mod time_user;
 pub(crate) mod trader;

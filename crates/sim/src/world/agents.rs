@@ -22,6 +22,8 @@ use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
 use crate::client::reserver::Reserver;
+use crate::client::semaphore_user::SemaphoreUser;
+use crate::client::sequential::{Name, Sequential};
 use crate::client::ticket_user::TicketUser;
 use crate::client::time_user::TimeUser;
 use crate::client::trader::Trader;
@@ -33,7 +35,7 @@ use crate::faults::Fault;
 use crate::options::Options;
 use crate::script::Script;
 use crate::shell::Shell;
-use crate::value::KEYS_END;
+use crate::value::{KEYS_END, SEMAPHORE};
 
 /// All agents, in the order of their numbers.
 #[derive(Default)]
@@ -49,6 +51,7 @@ pub(super) struct Agents {
     pub(super) prober: Option<Prober>,
     /// The agents of the optional parts come last, so that the others keep their numbers.
     ticket_user: Option<TicketUser>,
+    extras: Vec<Box<dyn Agent>>,
 }
 
 impl Agents {
@@ -147,10 +150,16 @@ impl Agents {
     fn add_extras(&mut self, shell: &Shell, options: &Options) {
         let shards = shell.user_shards();
         let groups = Group::all(&shell.shape, &shards);
+        let any_group = |rng: &mut Rng| *rng.pick(&groups).expect("a run has shards");
         let mut numbers = self.all().count() as u32..;
         let mut part = |extra| options.rng_for(extra).and_then(|rng| Some((numbers.next()?, rng)));
         if let Some((number, rng)) = part(Extra::Tickets) {
             self.ticket_user = Some(TicketUser::new(number, groups.clone(), rng));
+        }
+        if let Some((number, mut rng)) = part(Extra::Semaphores) {
+            let lock = Name::new(any_group(&mut rng), SEMAPHORE);
+            let workload = SemaphoreUser::new(number, lock, rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
     }
 
@@ -208,7 +217,8 @@ impl Agents {
         let all = all.chain(self.load.iter_mut().map(listed));
         let all = all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent));
         let all = all.chain(self.prober.iter_mut().map(listed));
-        all.chain(self.ticket_user.iter_mut().map(listed))
+        let all = all.chain(self.ticket_user.iter_mut().map(listed));
+        all.chain(self.extras.iter_mut().map(|it| &mut **it as &mut dyn Agent))
     }
 
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {

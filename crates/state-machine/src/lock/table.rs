@@ -395,7 +395,9 @@ impl LockTable {
         let lock = self.locks.get(&claim.lock);
         if let Some(place) = lock.and_then(|lock| lock.find(claim.session, claim.request)) {
             self.take_out(&claim.lock, place, Some(LeaveReason::Cancelled), step);
-            self.settle(&claim.lock, step);
+            if !injected_bug!(CancelGrantsNothing) {
+                self.settle(&claim.lock, step);
+            }
         }
         Ok(LockReply::Done)
     }

@@ -13,3 +13,9 @@ fn is_caught_by(extra: Extra, injected_bug: InjectedBug, checkers: &[&str]) {
 fn commit_after_the_abort_of_its_ticket_is_caught() {
     is_caught_by(Extra::Tickets, InjectedBug::TicketAbortIgnored, &["tickets"]);
 }
+
+#[test]
+fn cancel_that_leaves_the_next_waiter_waiting_is_caught() {
+    let checkers = ["semaphores", "machine invariants"];
+    is_caught_by(Extra::Semaphores, InjectedBug::CancelGrantsNothing, &checkers);
+}
