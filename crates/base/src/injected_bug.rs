@@ -69,6 +69,8 @@ bugs! {
     TicketAbortIgnored,
     /// The waiters behind a cancelled request are not granted the lock (LOCK-3).
     CancelGrantsNothing,
+    /// A guarded delete in another shard than the lock's leaves no token behind (LOCK-7).
+    DeleteLeavesNoFloor,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

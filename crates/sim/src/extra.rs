@@ -42,6 +42,8 @@ extras! {
     Tickets = "tickets", 15;
     /// Clients share a semaphore or a lock, cancel their waits and proclaim values.
     Semaphores = "semaphores", 10;
+    /// Holders of a lock write the keys of another shard, whose fencing marks are swept.
+    Marks = "marks", 10;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

@@ -32,6 +32,7 @@ pub mod lists;
 pub mod liveness;
 pub mod logs;
 pub mod machines;
+pub(crate) mod marks;
 pub mod order;
 pub(crate) mod placement;
 pub mod progress;

@@ -16,6 +16,7 @@ pub(crate) mod bootstrap;
 mod context;
 pub(crate) mod control_user;
 pub(crate) mod controller;
+pub(crate) mod fenced_writer;
 mod goals;
 pub(crate) mod holder;
 pub(crate) mod importer;

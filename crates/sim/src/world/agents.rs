@@ -11,6 +11,7 @@ use crate::client::agent::Agent;
 use crate::client::appender::Appender;
 use crate::client::control_user::ControlUser;
 use crate::client::controller::Controller;
+use crate::client::fenced_writer::FencedWriter;
 use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
@@ -159,6 +160,10 @@ impl Agents {
         if let Some((number, mut rng)) = part(Extra::Semaphores) {
             let lock = Name::new(any_group(&mut rng), SEMAPHORE);
             let workload = SemaphoreUser::new(number, lock, rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::Marks) {
+            let workload = FencedWriter::new(number, groups.clone(), rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
     }

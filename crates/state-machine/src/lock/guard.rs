@@ -195,6 +195,9 @@ impl SeenTokens<'_, '_> {
 
     /// Records a delete under `guard`.
     pub(crate) fn raise_floor(&mut self, guard: &Guard) -> Result<(), MachineError> {
+        if injected_bug!(DeleteLeavesNoFloor) {
+            return Ok(());
+        }
         self.raise(self.scope.floor_key(guard), self.mark_of(guard))
     }
 

@@ -19,3 +19,8 @@ fn cancel_that_leaves_the_next_waiter_waiting_is_caught() {
     let checkers = ["semaphores", "machine invariants"];
     is_caught_by(Extra::Semaphores, InjectedBug::CancelGrantsNothing, &checkers);
 }
+
+#[test]
+fn former_holder_that_recreates_a_deleted_key_is_caught() {
+    is_caught_by(Extra::Marks, InjectedBug::DeleteLeavesNoFloor, &["marks"]);
+}
