@@ -71,6 +71,8 @@ bugs! {
     CancelGrantsNothing,
     /// A guarded delete in another shard than the lock's leaves no token behind (LOCK-7).
     DeleteLeavesNoFloor,
+    /// A dead letter that is retried also stays a dead letter.
+    RetriedLetterKept,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

@@ -44,6 +44,8 @@ extras! {
     Semaphores = "semaphores", 10;
     /// Holders of a lock write the keys of another shard, whose fencing marks are swept.
     Marks = "marks", 10;
+    /// Dead letters are redriven, retried, cancelled and purged.
+    DeadLetters = "dead-letters", 10;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

@@ -32,6 +32,8 @@ pub const TICKETED: u32 = 6_000;
 pub const SEMAPHORE: u32 = 6_001;
 /// Keys that a lock of another shard guards begin here. The name of the lock follows them.
 pub const FENCED_FROM: u32 = 6_010;
+/// Names of streams whose dead letters are redriven begin here.
+pub const REDRIVEN_FROM: u32 = 10_000;
 
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]

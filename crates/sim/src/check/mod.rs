@@ -19,6 +19,7 @@ pub mod continuity;
 pub mod controls;
 pub(crate) mod copies;
 pub mod cut;
+pub(crate) mod dead_letters;
 pub mod effects;
 pub mod election;
 pub mod expiry;

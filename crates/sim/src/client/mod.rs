@@ -32,6 +32,7 @@ pub(crate) mod puller;
 pub(crate) mod range_user;
 pub(crate) mod range_watcher;
 pub(crate) mod record;
+pub(crate) mod redriver;
 pub(crate) mod request_slots;
 pub(crate) mod reserver;
 pub(crate) mod retrying_call;

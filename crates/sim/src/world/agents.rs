@@ -22,6 +22,7 @@ use crate::client::prober::Prober;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
+use crate::client::redriver::Redriver;
 use crate::client::reserver::Reserver;
 use crate::client::semaphore_user::SemaphoreUser;
 use crate::client::sequential::{Name, Sequential};
@@ -164,6 +165,10 @@ impl Agents {
         }
         if let Some((number, mut rng)) = part(Extra::Marks) {
             let workload = FencedWriter::new(number, groups.clone(), rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::DeadLetters) {
+            let workload = Redriver::new(number, any_group(&mut rng), rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
     }

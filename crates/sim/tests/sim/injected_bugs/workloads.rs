@@ -24,3 +24,8 @@ fn cancel_that_leaves_the_next_waiter_waiting_is_caught() {
 fn former_holder_that_recreates_a_deleted_key_is_caught() {
     is_caught_by(Extra::Marks, InjectedBug::DeleteLeavesNoFloor, &["marks"]);
 }
+
+#[test]
+fn retried_job_that_stays_a_dead_letter_is_caught() {
+    is_caught_by(Extra::DeadLetters, InjectedBug::RetriedLetterKept, &["dead letters"]);
+}

@@ -200,7 +200,9 @@ impl StreamTable {
         let (letter, _) = decode(step.scope, job.offset, stored.clone())?;
         let offset = self.append_redriven(name, letter, step)?;
         let dead = stream_of_job(name, job);
-        self.remove_job(&dead, job.offset, stored, step)?;
+        if !injected_bug!(RetriedLetterKept) {
+            self.remove_job(&dead, job.offset, stored, step)?;
+        }
         self.deliver_all(&dead, step)?;
         self.deliver_all(name, step)?;
         Ok(JobOutcome::Done(QueuedJobId::new(None, offset)))
