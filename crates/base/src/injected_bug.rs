@@ -73,6 +73,8 @@ bugs! {
     DeleteLeavesNoFloor,
     /// A dead letter that is retried also stays a dead letter.
     RetriedLetterKept,
+    /// The rollup of a subject removes the messages of all subjects.
+    RollupIgnoresSubject,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

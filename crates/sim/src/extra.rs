@@ -46,6 +46,8 @@ extras! {
     Marks = "marks", 10;
     /// Dead letters are redriven, retried, cancelled and purged.
     DeadLetters = "dead-letters", 10;
+    /// A stream of JetStream removes messages by rollups, limits, purges and time.
+    Removals = "removals", 10;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

@@ -208,6 +208,7 @@ pub const ALL: &[&str] = &[
     "exempt: a leaving node was taken out of a minimal in-sync set",
     "exempt: a majority of clocks dated a shard in the future",
     "exempt: a merge waits for the catalog",
+    "exempt: a message that a fast clock had dated did not expire",
     "exempt: a node that started with a wrong time mistimed something",
     "exempt: a node took a write before it could know of its sleep",
     "exempt: a node without a majority of clocks refused the past",

@@ -34,6 +34,8 @@ pub const SEMAPHORE: u32 = 6_001;
 pub const FENCED_FROM: u32 = 6_010;
 /// Names of streams whose dead letters are redriven begin here.
 pub const REDRIVEN_FROM: u32 = 10_000;
+/// Names of streams whose messages JetStream removes begin here.
+pub const REMOVED_FROM: u32 = 20_000;
 
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]

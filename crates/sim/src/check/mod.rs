@@ -41,6 +41,7 @@ pub mod pulling;
 pub mod ranges;
 pub mod reads;
 pub(crate) mod regions;
+pub(crate) mod removals;
 pub(crate) mod repeats;
 pub(crate) mod semaphores;
 pub mod serial;

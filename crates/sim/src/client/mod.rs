@@ -33,6 +33,7 @@ pub(crate) mod range_user;
 pub(crate) mod range_watcher;
 pub(crate) mod record;
 pub(crate) mod redriver;
+pub(crate) mod remover;
 pub(crate) mod request_slots;
 pub(crate) mod reserver;
 pub(crate) mod retrying_call;

@@ -23,6 +23,7 @@ use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
 use crate::client::redriver::Redriver;
+use crate::client::remover::Remover;
 use crate::client::reserver::Reserver;
 use crate::client::semaphore_user::SemaphoreUser;
 use crate::client::sequential::{Name, Sequential};
@@ -169,6 +170,10 @@ impl Agents {
         }
         if let Some((number, mut rng)) = part(Extra::DeadLetters) {
             let workload = Redriver::new(number, any_group(&mut rng), rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::Removals) {
+            let workload = Remover::new(any_group(&mut rng), rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
     }

@@ -29,3 +29,8 @@ fn former_holder_that_recreates_a_deleted_key_is_caught() {
 fn retried_job_that_stays_a_dead_letter_is_caught() {
     is_caught_by(Extra::DeadLetters, InjectedBug::RetriedLetterKept, &["dead letters"]);
 }
+
+#[test]
+fn rollup_that_removes_other_subjects_is_caught() {
+    is_caught_by(Extra::Removals, InjectedBug::RollupIgnoresSubject, &["removals"]);
+}

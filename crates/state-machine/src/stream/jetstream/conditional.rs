@@ -5,7 +5,7 @@ use atoll_api::pull_op::{
     REJECTED_ID_BYTES_MAX, Rejected, Rollup,
 };
 use atoll_api::{Appended, NewMessage};
-use atoll_base::Feature;
+use atoll_base::{Feature, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
@@ -246,6 +246,7 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let (lookup, range) = (Lookup::of(name, step), self.first..offset);
+        let rollup = if injected_bug!(RollupIgnoresSubject) { &Rollup::All } else { rollup };
         let offsets: Vec<u64> = match rollup {
             Rollup::All => {
                 let all = lookup.messages(range, Direction::Forward);

@@ -1,0 +1,171 @@
+//! A stream of JetStream removes exactly the messages that a rollup, a limit, a purge, a TTL or the
+//! maximum age dooms. A subject that expiry has emptied gets one marker.
+//!
+//! Source: docs/jetstream.md and NATS ADR-43. The model gets the commands in the order in which
+//! they were applied. The next one follows only when a read has found all doomed messages gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_api::message_ttl::MessageTtl;
+use atoll_api::pull_op::{Conditional, Extras, PullOp, PullReply, Rejected, Rollup, matches};
+use atoll_api::{Appended, Message, MessagePage, NewMessage, StreamOptions};
+use bytes::Bytes;
+
+use super::{Violation, require};
+
+pub(crate) const CHECKER: &str = "removals";
+
+/// One stream without consumers.
+#[derive(Debug)]
+pub(crate) struct StreamModel {
+    pub(crate) options: StreamOptions,
+    pub(crate) extras: Extras,
+    /// The offset of the next message, once all markers are appended.
+    pub(crate) next: u64,
+    kept: BTreeMap<u64, NewMessage>,
+    /// The messages that the cleanup of the stream has yet to remove.
+    doomed: BTreeMap<u64, NewMessage>,
+    /// Whether that removal waits for a time.
+    is_expiring: bool,
+    /// The subjects that get a marker, which then expires too.
+    marked: BTreeSet<Bytes>,
+}
+
+impl StreamModel {
+    pub(crate) fn new() -> Self {
+        Self {
+            options: StreamOptions::default(),
+            extras: Extras::default(),
+            next: 1,
+            kept: BTreeMap::new(),
+            doomed: BTreeMap::new(),
+            is_expiring: false,
+            marked: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn is_expiring(&self) -> bool {
+        self.is_expiring
+    }
+
+    /// Whether one more message stays within the limit of the stream.
+    pub(crate) fn has_room(&self) -> bool {
+        self.options.max_messages.is_none_or(|max| (self.kept.len() as u64) < max)
+    }
+
+    pub(crate) fn offsets_of(&self, subject: &Bytes) -> Vec<u64> {
+        self.kept.iter().filter(|(_, it)| it.subject == subject).map(|(at, _)| *at).collect()
+    }
+
+    /// Applies a command and checks its reply.
+    pub(crate) fn on_command(&mut self, op: &PullOp, reply: &PullReply) -> Result<(), Violation> {
+        let expected = match op {
+            PullOp::Configure { options, extras, .. } => {
+                (self.options, self.extras) = (*options, extras.clone());
+                PullReply::Done
+            }
+            PullOp::Publish(all) => {
+                PullReply::Published(all.iter().map(|one| self.publish(one)).collect())
+            }
+            PullOp::Remove { from, before, filter } => {
+                // A command may leave a part of its range to the next one.
+                let resume = match *reply {
+                    PullReply::Removed { resume, .. } if (from + 1..*before).contains(&resume) => {
+                        resume
+                    }
+                    _ => *before,
+                };
+                let removed = self.kept.extract_if(*from..resume, |_, message| {
+                    filter.as_ref().is_none_or(|it| matches(it, &message.subject))
+                });
+                PullReply::Removed { count: removed.count() as u64, resume }
+            }
+            other => unreachable!("no client sends {other:?}"),
+        };
+        self.apply_limits();
+        self.expire();
+        require(*reply == expected, CHECKER, || format!("{op:?}: {reply:?}, not {expected:?}"))
+    }
+
+    /// Checks all messages of the stream. Returns whether its cleanup is complete.
+    pub(crate) fn on_read(&mut self, page: &MessagePage) -> Result<bool, Violation> {
+        let markers = self.next - self.marked.len() as u64..self.next;
+        let is_marker = |it: &Message| {
+            markers.contains(&it.offset) && it.body.is_empty() && self.marked.contains(&it.subject)
+        };
+        let is_leaving = |it: &&Message| is_among(it, &self.doomed) || is_marker(it);
+        let others: Vec<_> = page.messages.iter().filter(|it| !is_leaving(it)).collect();
+        let is_right = others.len() == self.kept.len()
+            && others.iter().all(|it| is_among(it, &self.kept))
+            && (markers.start..=markers.end).contains(&page.next);
+        require(is_right, CHECKER, || format!("read {page:?} instead of {self:?}"))?;
+        let is_complete = others.len() == page.messages.len() && page.next == self.next;
+        if is_complete {
+            self.doomed.clear();
+            self.marked.clear();
+            self.is_expiring = false;
+        }
+        Ok(is_complete)
+    }
+
+    fn publish(&mut self, one: &Conditional) -> Result<Appended, Rejected> {
+        let subject = &one.message.subject;
+        let earlier = self.offsets_of(subject);
+        let last = earlier.last().copied().unwrap_or(0);
+        let is_subject_full = (1..=earlier.len() as u64).contains(&self.extras.per_subject_max);
+        if one.last_of_subject.is_some_and(|it| it != last) {
+            return Err(Rejected::Last(last));
+        }
+        if is_subject_full && self.extras.discard_new_per_subject {
+            return Err(Rejected::PerSubject);
+        }
+        if !is_subject_full && self.extras.discard_new && !self.has_room() {
+            return Err(Rejected::Messages);
+        }
+        match one.rollup {
+            Rollup::All => self.kept.clear(),
+            Rollup::Subject => self.kept.retain(|_, it| it.subject != subject),
+            Rollup::None if is_subject_full => _ = self.kept.remove(&earlier[0]),
+            Rollup::None => {}
+        }
+        let offset = self.next;
+        self.next += 1;
+        self.kept.insert(offset, one.message.clone());
+        Ok(Appended { offset, duplicate: false })
+    }
+
+    /// Dooms the oldest messages of the stream and of each subject that is over its limit.
+    fn apply_limits(&mut self) {
+        while self.options.max_messages.is_some_and(|max| self.kept.len() as u64 > max) {
+            self.doomed.extend(self.kept.pop_first());
+        }
+        for (offset, message) in self.kept.clone() {
+            let count = self.offsets_of(&message.subject).len() as u64;
+            if (1..count).contains(&self.extras.per_subject_max) {
+                self.doomed.extend(self.kept.remove_entry(&offset));
+            }
+        }
+    }
+
+    /// Dooms the messages that time will remove.
+    fn expire(&mut self) {
+        let expires = |_: &u64, message: &mut NewMessage| match MessageTtl::of(&message.headers) {
+            Some(ttl) => ttl != MessageTtl::Never,
+            None => self.options.max_age_ms.is_some(),
+        };
+        let expired: Vec<_> = self.kept.extract_if(.., expires).collect();
+        self.is_expiring = !expired.is_empty();
+        for (offset, message) in expired {
+            if self.extras.marker_ttl_seconds > 0 && self.offsets_of(&message.subject).is_empty() {
+                self.marked.insert(message.subject.clone());
+            }
+            self.doomed.insert(offset, message);
+        }
+        self.next += self.marked.len() as u64;
+    }
+}
+
+fn is_among(message: &Message, all: &BTreeMap<u64, NewMessage>) -> bool {
+    let found = all.get(&message.offset);
+    found.is_some_and(|it| it.subject == message.subject && it.body == message.body)
+}

@@ -1,0 +1,191 @@
+//! A gateway of JetStream that removes messages in each way: by rollups, limits, changes of the
+//! limits, purges, TTLs and a maximum age. After each command it reads the stream, until the
+//! messages that the command dooms are gone.
+
+use atoll_api::message_ttl::TTL_HEADER;
+use atoll_api::pull_op::{Conditional, Extras, PullOp, Rollup};
+use atoll_api::{MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions};
+use atoll_base::{Failure, Feature, Rng};
+use atoll_cluster::{RequestBody, ResponseBody};
+
+use super::ClientContext;
+use super::account_group::Group;
+use super::sequential::{Name, Next, Pages, Workload};
+use crate::check::Violation;
+use crate::check::removals::{CHECKER, StreamModel};
+use crate::check::true_time::Moment;
+use crate::value::REMOVED_FROM;
+
+const SUBJECTS: [&str; 4] = ["a.x", "a.y", "b.x", "c"];
+const FILTERS: [&str; 4] = ["a.x", "a.*", "*.x", ">"];
+const MAX_AGE_MS: u64 = 200;
+/// A stamp that is so far ahead of the true time came from wrong clocks.
+const AHEAD_MAX_MS: u64 = 10_000;
+
+pub(crate) struct Remover {
+    rng: Rng,
+    stream: Name,
+    /// The streams that it has used.
+    streams: u32,
+    /// `None` until the stream is created.
+    model: Option<StreamModel>,
+    pages: Pages,
+    must_read: bool,
+    /// When the last message with a TTL was sent, and that TTL, until the message is gone.
+    expiring: Option<(Moment, u64)>,
+}
+
+impl Remover {
+    pub(crate) fn new(group: Group, rng: Rng) -> Self {
+        Self::with_stream(group, 0, rng)
+    }
+
+    fn with_stream(group: Group, streams: u32, rng: Rng) -> Self {
+        Self {
+            rng,
+            stream: Name::new(group, REMOVED_FROM + streams),
+            streams: streams + 1,
+            model: None,
+            pages: Pages::default(),
+            must_read: false,
+            expiring: None,
+        }
+    }
+
+    fn choose(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
+        let Some(model) = &self.model else {
+            let allows_ttl =
+                ctx.record.formats.newest.has(Feature::MessageTtls) && self.rng.chance(2, 3);
+            let marker_ttl_seconds = u64::from(allows_ttl && self.rng.chance(1, 2));
+            let extras =
+                Extras { allows_rollup: true, allows_ttl, marker_ttl_seconds, ..Extras::default() };
+            return PullOp::Configure { options: StreamOptions::default(), extras, creates: true };
+        };
+        let (mut options, mut extras) = (model.options, model.extras.clone());
+        // One limit changes at a time. The order in which two of them remove messages is open.
+        match self.rng.below(50) {
+            _ if options.max_age_ms.is_some() => options.max_age_ms = None,
+            0 => options.max_age_ms = Some(MAX_AGE_MS),
+            1..4 => options.max_messages = Some(self.rng.below(12)).filter(|it| *it > 1),
+            4..7 => extras.per_subject_max = self.rng.below(4),
+            7 | 8 => {
+                extras.discard_new = self.rng.chance(1, 2);
+                extras.discard_new_per_subject = extras.discard_new && self.rng.chance(1, 2);
+            }
+            9..15 => {
+                let from = model.next.saturating_sub(self.rng.below(12));
+                let filter = self.rng.pick(&FILTERS).filter(|_| self.rng.chance(2, 3));
+                let filter = filter.map(|it| (*it).into());
+                return PullOp::Remove { from, before: from + self.rng.below(12), filter };
+            }
+            15 if extras.allows_ttl && model.has_room() => return self.publish_with_ttl(ctx),
+            _ => {
+                let count = self.rng.range(1, 4);
+                return PullOp::Publish((0..count).map(|_| self.message(ctx)).collect());
+            }
+        }
+        PullOp::Configure { options, extras, creates: false }
+    }
+
+    fn publish_with_ttl(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
+        // Only a TTL beyond the skew of clocks can be seen to end early.
+        let seconds = *self.rng.pick(&[1, 1, 1, 3]).expect("not empty");
+        self.expiring = Some((ctx.record.time.moment(ctx.fabric.now()), seconds * 1000));
+        let mut one = self.message(ctx);
+        one.message.headers = vec![(TTL_HEADER.into(), seconds.to_string().into())];
+        PullOp::Publish(vec![one])
+    }
+
+    fn message(&mut self, ctx: &mut ClientContext<'_>) -> Conditional {
+        let model = self.model.as_ref().expect("the stream is created");
+        let subject = *self.rng.pick(&SUBJECTS).expect("not empty");
+        let body = ctx.record.next_value().to_string().into();
+        let mut message = NewMessage { subject: subject.into(), body, ..NewMessage::default() };
+        if model.extras.allows_ttl && self.rng.chance(1, 10) {
+            message.headers.push((TTL_HEADER.into(), "never".into()));
+        }
+        let rollup = match self.rng.below(40) {
+            // Whether a full subject takes a rollup depends on the shard's format.
+            _ if model.extras.discard_new_per_subject => Rollup::None,
+            0 => Rollup::All,
+            1..6 => Rollup::Subject,
+            _ => Rollup::None,
+        };
+        let last = model.offsets_of(&message.subject).last().copied().unwrap_or(0);
+        let last_of_subject = self.rng.chance(1, 4).then(|| last + self.rng.below(4) / 3);
+        Conditional { message, last_of_subject, rollup, ..Conditional::default() }
+    }
+
+    fn on_read(
+        &mut self,
+        page: &MessagePage,
+        ctx: &mut ClientContext<'_>,
+    ) -> Result<(), Violation> {
+        let model = self.model.as_mut().expect("the stream is created");
+        let was_expiring = model.is_expiring();
+        self.must_read = !model.on_read(page)?;
+        let time = &mut ctx.record.time;
+        let now_ms = time.at(ctx.fabric.now());
+        if !self.must_read {
+            if let Some((sent, ttl_ms)) = self.expiring.take().filter(|_| was_expiring) {
+                time.check_end("the TTL of a message", sent, ttl_ms, now_ms);
+            }
+            return Ok(());
+        }
+        time.is_awaited |= was_expiring;
+        let is_ahead = page.messages.iter().any(|it| it.appended_at.0 > now_ms + AHEAD_MAX_MS);
+        if was_expiring && is_ahead && time.has_jumped() {
+            // Allowed by docs/design/clocks.md: "So later messages inherit the time of a fast clock"
+            atoll_base::cov_mark!("exempt: a message that a fast clock had dated did not expire");
+            self.restart();
+        }
+        Ok(())
+    }
+}
+
+impl Workload for Remover {
+    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
+        ctx.record.formats.newest.has(Feature::JetStream)
+    }
+
+    fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
+        let stream = self.stream.key.clone();
+        if self.must_read {
+            return Next::Call(self.stream.call(self.pages.request(stream)));
+        }
+        if ctx.record.is_closing {
+            return Next::Done;
+        }
+        let op = self.choose(ctx);
+        Next::Call(self.stream.stream_command(StreamOp::Pull { stream, op }))
+    }
+
+    fn is_waiting_for_time(&self) -> bool {
+        self.model.as_ref().is_some_and(StreamModel::is_expiring)
+    }
+
+    fn on_result(
+        &mut self,
+        request: &RequestBody,
+        result: Result<ResponseBody, Failure>,
+        ctx: &mut ClientContext<'_>,
+    ) -> Result<(), Violation> {
+        match (request, result) {
+            (RequestBody::Command(command), Ok(ResponseBody::Command(Reply::Pull(reply))))
+                if let Op::Stream(StreamOp::Pull { op, .. }) = &command.op =>
+            {
+                self.must_read = true;
+                self.model.get_or_insert_with(StreamModel::new).on_command(op, &reply)
+            }
+            (RequestBody::Stream(_), Ok(body)) => match self.pages.on_response(body) {
+                Some(page) => self.on_read(&page, ctx),
+                None => Ok(()),
+            },
+            (_, other) => Err(Violation::new(CHECKER, format!("{request:?} returned {other:?}"))),
+        }
+    }
+
+    fn restart(&mut self) {
+        *self = Self::with_stream(self.stream.group, self.streams, self.rng.fork());
+    }
+}
