@@ -75,6 +75,10 @@ bugs! {
     RetriedLetterKept,
     /// The rollup of a subject removes the messages of all subjects.
     RollupIgnoresSubject,
+    /// The scrub hashes only the keys of a replica.
+    ScrubIgnoresValues,
+    /// The scrub hashes a view that is behind the marker (SCRUB-1).
+    ScrubIgnoresMarker,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::{BatchReader, KeyRange};
-use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, ShardId, Time};
+use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, ShardId, Time, injected_bug};
 use atoll_cluster::scrub::ScrubPosition;
 use atoll_state_machine::VersionStore;
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
@@ -73,7 +73,8 @@ impl ReplicaHash {
         (self.is_reading, self.marker, self.base) = (true, None, None);
         let read = self.reader.read(PAGE_BYTES, |_, key, value| {
             if !self.replaced.contains(key) {
-                self.sum = self.sum.wrapping_add(hash_pair(key, &value));
+                let value = if injected_bug!(ScrubIgnoresValues) { &[][..] } else { &value };
+                self.sum = self.sum.wrapping_add(hash_pair(key, value));
             }
         });
         read.map_err(|error| unreadable(&error))

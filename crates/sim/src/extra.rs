@@ -48,6 +48,8 @@ extras! {
     DeadLetters = "dead-letters", 10;
     /// A stream of JetStream removes messages by rollups, limits, purges and time.
     Removals = "removals", 10;
+    /// The scrub compares replicas, and in the end repairs one that was changed.
+    Scrub = "scrub", 15;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

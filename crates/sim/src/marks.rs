@@ -116,6 +116,8 @@ pub const ALL: &[&str] = &[
     "a retire request reached a member",
     "a retire request was older than the tombstone",
     "a retry got the first answer",
+    "a scrub compared replicas",
+    "a scrub repaired a changed copy",
     "a segment could not be prepared",
     "a segment was recycled",
     "a session came back from the archive",

@@ -43,6 +43,7 @@ pub mod reads;
 pub(crate) mod regions;
 pub(crate) mod removals;
 pub(crate) mod repeats;
+pub(crate) mod scrub;
 pub(crate) mod semaphores;
 pub mod serial;
 pub(crate) mod size;

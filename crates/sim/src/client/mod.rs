@@ -37,6 +37,7 @@ pub(crate) mod remover;
 pub(crate) mod request_slots;
 pub(crate) mod reserver;
 pub(crate) mod retrying_call;
+pub(crate) mod scrubber;
 pub(crate) mod semaphore_user;
 pub(crate) mod sequential;
 pub(crate) mod ticket_user;

@@ -25,6 +25,7 @@ use crate::client::range_watcher::RangeWatcher;
 use crate::client::redriver::Redriver;
 use crate::client::remover::Remover;
 use crate::client::reserver::Reserver;
+use crate::client::scrubber::Scrubber;
 use crate::client::semaphore_user::SemaphoreUser;
 use crate::client::sequential::{Name, Sequential};
 use crate::client::ticket_user::TicketUser;
@@ -54,6 +55,7 @@ pub(super) struct Agents {
     pub(super) prober: Option<Prober>,
     /// The agents of the optional parts come last, so that the others keep their numbers.
     ticket_user: Option<TicketUser>,
+    pub(super) scrubber: Option<Scrubber>,
     extras: Vec<Box<dyn Agent>>,
 }
 
@@ -159,6 +161,9 @@ impl Agents {
         if let Some((number, rng)) = part(Extra::Tickets) {
             self.ticket_user = Some(TicketUser::new(number, groups.clone(), rng));
         }
+        if let Some((number, rng)) = part(Extra::Scrub) {
+            self.scrubber = Some(Scrubber::new(number, shell.shape.all_nodes(), rng));
+        }
         if let Some((number, mut rng)) = part(Extra::Semaphores) {
             let lock = Name::new(any_group(&mut rng), SEMAPHORE);
             let workload = SemaphoreUser::new(number, lock, rng.fork());
@@ -233,6 +238,7 @@ impl Agents {
         let all = all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent));
         let all = all.chain(self.prober.iter_mut().map(listed));
         let all = all.chain(self.ticket_user.iter_mut().map(listed));
+        let all = all.chain(self.scrubber.iter_mut().map(listed));
         all.chain(self.extras.iter_mut().map(|it| &mut **it as &mut dyn Agent))
     }
 

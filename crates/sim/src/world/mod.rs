@@ -15,6 +15,7 @@
 
 mod agents;
 mod catalog;
+mod changed_copy;
 mod clocks;
 mod damaged_values;
 mod emptying;
@@ -99,6 +100,8 @@ enum Phase {
     Finishing,
     /// Every shard is read a last time; replicas and watchers catch up.
     Closing,
+    /// One copy is changed, and the scrub must repair it.
+    Scrubbing,
     /// The clients have stopped, and all data is deleted.
     Emptying,
     /// The clients have ended, and disks are slow in a harmless way.

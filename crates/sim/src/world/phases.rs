@@ -98,6 +98,7 @@ impl World {
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
         self.record.formats = KnownFormats::of(self.nodes.iter().map(|it| it.format));
         self.inspect_nodes(match self.inspections {
+            _ if matches!(self.phase, Phase::Scrubbing) => CheckLevel::Glance,
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
             n if n.is_multiple_of(COMPARE_EVERY) => CheckLevel::Compare,
             _ => CheckLevel::Glance,
@@ -140,12 +141,8 @@ impl World {
                 }
                 Some(who) => self.expect_end(&who, now)?,
             },
-            Phase::Closing => match self.unfinished() {
-                None => {
-                    self.inspect_nodes(CheckLevel::Check)?;
-                    self.final_check()?;
-                    self.enter_last_phase();
-                }
+            Phase::Closing | Phase::Scrubbing => match self.unfinished() {
+                None => self.end_closing()?,
                 Some(who) => self.expect_end(&who, now)?,
             },
             Phase::Emptying => match self.empty_nodes() {
@@ -175,6 +172,20 @@ impl World {
         let replicas: Vec<_> = lanes.flat_map(|lane| lane.statuses()).collect();
         let checked = observer.expectations.check((regions, now), &observer.catalog, &replicas);
         checked.map_err(|what| Violation::new("regions", what))
+    }
+
+    /// Makes the final checks. Those of the replicas are repeated after a repair by the scrub.
+    fn end_closing(&mut self) -> Result<(), Violation> {
+        self.inspect_nodes(CheckLevel::Check)?;
+        if matches!(self.phase, Phase::Closing) {
+            self.final_check()?;
+            if self.change_copy() {
+                self.enter(Phase::Scrubbing);
+                return Ok(());
+            }
+        }
+        self.enter_last_phase();
+        Ok(())
     }
 
     fn enter_last_phase(&mut self) {

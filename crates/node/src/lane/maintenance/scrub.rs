@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{BatchWriter, KeyRange};
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId, injected_bug};
 use atoll_cluster::Protocol;
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
 use atoll_state_machine::{StateMachine, VersionStore};
@@ -82,6 +82,9 @@ impl Lane {
     ) -> Result<ScrubResponse, Failure> {
         let found = self.turn.scrubs.replicas.remove(&id).filter(|(_, hash)| hash.shard == shard);
         let (_, mut hash) = found.ok_or_else(missed)?;
+        if injected_bug!(ScrubIgnoresMarker) {
+            hash.at.index = at.index;
+        }
         if hash.at != *at {
             let can_reach = match self.replicas.get(&shard) {
                 Some(replica) => replica.applied < at.index,

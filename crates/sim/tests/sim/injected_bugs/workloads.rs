@@ -34,3 +34,13 @@ fn retried_job_that_stays_a_dead_letter_is_caught() {
 fn rollup_that_removes_other_subjects_is_caught() {
     is_caught_by(Extra::Removals, InjectedBug::RollupIgnoresSubject, &["removals"]);
 }
+
+#[test]
+fn scrub_that_reports_healthy_replicas_is_caught() {
+    is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresMarker, &["scrub: SCRUB-1"]);
+}
+
+#[test]
+fn scrub_that_misses_a_changed_value_is_caught() {
+    is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresValues, &["scrub: the changed copy"]);
+}
