@@ -79,6 +79,8 @@ bugs! {
     ScrubIgnoresValues,
     /// The scrub hashes a view that is behind the marker (SCRUB-1).
     ScrubIgnoresMarker,
+    /// A user's share does not depend on what the other users have.
+    ShareIgnoresOthers,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

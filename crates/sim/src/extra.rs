@@ -50,6 +50,8 @@ extras! {
     Removals = "removals", 10;
     /// The scrub compares replicas, and in the end repairs one that was changed.
     Scrub = "scrub", 15;
+    /// A user fills its share of a shard's locks.
+    Shares = "shares", 5;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

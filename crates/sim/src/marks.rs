@@ -153,6 +153,7 @@ pub const ALL: &[&str] = &[
     "a transfer of leadership took too long",
     "a transfer target campaigned",
     "a turn's commands took several entries",
+    "a user was refused more than its share",
     "a vote was refused",
     "a vote was refused to protect the leader",
     "a wait for a lock ended without it",

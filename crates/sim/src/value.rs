@@ -36,6 +36,8 @@ pub const FENCED_FROM: u32 = 6_010;
 pub const REDRIVEN_FROM: u32 = 10_000;
 /// Names of streams whose messages JetStream removes begin here.
 pub const REMOVED_FROM: u32 = 20_000;
+/// Names of semaphores that count against a user's share begin here.
+pub const SHARED_FROM: u32 = 30_000;
 
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use atoll_api::OwnedOp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{Code, Failure, Retry, ShardId};
+use atoll_base::{Code, Failure, Retry, ShardId, injected_bug};
 
 /// The name of a user, as in [`OwnedOp::user`].
 pub(crate) type User = Arc<str>;
@@ -24,7 +24,7 @@ impl Share {
     /// Returns nine tenths of what the other users leave.
     pub(crate) fn user_limit(&self) -> u64 {
         let left = self.of_user + self.limit.saturating_sub(self.of_all);
-        share_of(left)
+        share_of(if injected_bug!(ShareIgnoresOthers) { self.limit } else { left })
     }
 
     /// Refuses an addition beyond the user's limit.

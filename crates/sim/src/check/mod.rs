@@ -46,6 +46,7 @@ pub(crate) mod repeats;
 pub(crate) mod scrub;
 pub(crate) mod semaphores;
 pub mod serial;
+pub(crate) mod shares;
 pub(crate) mod size;
 pub mod splits;
 pub mod streams;

@@ -40,6 +40,7 @@ pub(crate) mod retrying_call;
 pub(crate) mod scrubber;
 pub(crate) mod semaphore_user;
 pub(crate) mod sequential;
+pub(crate) mod share_user;
 pub(crate) mod ticket_user;
 pub(crate) mod time_user;
 pub(crate) mod trader;

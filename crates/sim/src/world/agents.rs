@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use atoll_api::Unsettled;
 use atoll_base::{Revision, Rng, ShardId};
+use atoll_state_machine::MachineLimits;
 
+use crate::check::shares::LOCKS_MAX;
 use crate::client::account_group::Group;
 use crate::client::agent::Agent;
 use crate::client::appender::Appender;
@@ -28,6 +30,7 @@ use crate::client::reserver::Reserver;
 use crate::client::scrubber::Scrubber;
 use crate::client::semaphore_user::SemaphoreUser;
 use crate::client::sequential::{Name, Sequential};
+use crate::client::share_user::ShareUser;
 use crate::client::ticket_user::TicketUser;
 use crate::client::time_user::TimeUser;
 use crate::client::trader::Trader;
@@ -181,6 +184,11 @@ impl Agents {
             let workload = Remover::new(any_group(&mut rng), rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
+        if let Some((number, mut rng)) = part(Extra::Shares) {
+            let shard = *rng.pick(&shards).expect("a run has shards");
+            let workload = ShareUser::new(shard, rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
     }
 
     /// A load and the controller.
@@ -244,6 +252,13 @@ impl Agents {
 
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {
         self.all().nth(number as usize).expect("only agents have numbers")
+    }
+}
+
+/// Lowers the limits that the optional workloads of a run must reach.
+pub(super) fn lower_limits(options: &Options, limits: &mut MachineLimits) {
+    if options.rng_for(Extra::Shares).is_some() {
+        limits.locks_max = LOCKS_MAX as u64;
     }
 }
 

@@ -44,3 +44,8 @@ fn scrub_that_reports_healthy_replicas_is_caught() {
 fn scrub_that_misses_a_changed_value_is_caught() {
     is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresValues, &["scrub: the changed copy"]);
 }
+
+#[test]
+fn user_beyond_its_share_is_caught() {
+    is_caught_by(Extra::Shares, InjectedBug::ShareIgnoresOthers, &["shares"]);
+}
