@@ -81,6 +81,8 @@ bugs! {
     ScrubIgnoresMarker,
     /// A user's share does not depend on what the other users have.
     ShareIgnoresOthers,
+    /// The steps of a long delete also remove the versions that are concurrent with it.
+    DeleteStepRemovesConcurrent,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
     /// A rebuilding catalog replica reports its leader as if it could supply the catalog.

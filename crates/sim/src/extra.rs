@@ -52,6 +52,8 @@ extras! {
     Scrub = "scrub", 15;
     /// A user fills its share of a shard's locks.
     Shares = "shares", 5;
+    /// Deletes take several steps in the leaderless shard, if the run has one.
+    LongDeletes = "long-deletes", 20;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
 }

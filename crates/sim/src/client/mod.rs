@@ -7,6 +7,10 @@
 //! [`time_user`] (TTLs, delays and the past), [`one_shots`] (a client id for each command) and
 //! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
 //! The [`prober`] finds out whether a shard serves.
+//!
+//! The optional parts of a run add [`ticket_user`] (outcomes of transactions), [`scrubber`] and
+//! [`long_deleter`], and these workloads of a [`sequential`] client: [`semaphore_user`],
+//! [`fenced_writer`], [`redriver`] (dead letters), [`remover`] (JetStream) and [`share_user`].
 
 pub(crate) mod account_group;
 mod account_lists;
@@ -24,6 +28,7 @@ pub(crate) mod jobs;
 mod key_user;
 pub(crate) mod leaderless_user;
 pub(crate) mod load;
+pub(crate) mod long_deleter;
 pub(crate) mod one_shots;
 pub(crate) mod operator;
 mod past_reader;

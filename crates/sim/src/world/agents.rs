@@ -18,6 +18,7 @@ use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
 use crate::client::load::Load;
+use crate::client::long_deleter::{LongDeleter, STEP_KEYS};
 use crate::client::one_shots::OneShots;
 use crate::client::operator::Operator;
 use crate::client::prober::Prober;
@@ -39,6 +40,7 @@ use crate::client::worker::StreamUsers;
 use crate::client::{Client, ClientContext};
 use crate::extra::Extra;
 use crate::faults::Fault;
+use crate::mix::Mix;
 use crate::options::Options;
 use crate::script::Script;
 use crate::shell::Shell;
@@ -189,6 +191,9 @@ impl Agents {
             let workload = ShareUser::new(shard, rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
+        if let Some((number, rng)) = shell.mix.leaderless.and_then(|_| part(Extra::LongDeletes)) {
+            self.extras.push(Box::new(LongDeleter::new(number, rng)));
+        }
     }
 
     /// A load and the controller.
@@ -256,9 +261,12 @@ impl Agents {
 }
 
 /// Lowers the limits that the optional workloads of a run must reach.
-pub(super) fn lower_limits(options: &Options, limits: &mut MachineLimits) {
+pub(super) fn lower_limits(options: &Options, mix: &Mix, limits: &mut MachineLimits) {
     if options.rng_for(Extra::Shares).is_some() {
         limits.locks_max = LOCKS_MAX as u64;
+    }
+    if mix.leaderless.is_some() && options.rng_for(Extra::LongDeletes).is_some() {
+        limits.scan_keys_max = STEP_KEYS;
     }
 }
 

@@ -152,7 +152,7 @@ impl World {
         shape.empties = options.is_ordinary() && script.is_none() && options.seed.is_multiple_of(4)
             || options.injected_bug == Some(InjectedBug::DamagedValueStopsReplica);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
-        agents::lower_limits(options, &mut settings.1.state_machine);
+        agents::lower_limits(options, &mix, &mut settings.1.state_machine);
         shape.has_false_alarm =
             mix.has_half_failures && options.faults.contains(&FaultKind::DiskStall);
         let scale =

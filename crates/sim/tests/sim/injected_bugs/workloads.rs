@@ -49,3 +49,9 @@ fn scrub_that_misses_a_changed_value_is_caught() {
 fn user_beyond_its_share_is_caught() {
     is_caught_by(Extra::Shares, InjectedBug::ShareIgnoresOthers, &["shares"]);
 }
+
+#[test]
+fn long_delete_that_removes_a_concurrent_put_is_caught() {
+    let checkers = ["replay", "convergence"];
+    is_caught_by(Extra::LongDeletes, InjectedBug::DeleteStepRemovesConcurrent, &checkers);
+}

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::write::{LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Write};
+use atoll_base::injected_bug;
 use bytes::Bytes;
 
 use super::{UpdatePlace, VersionBatch, covers};
@@ -123,7 +124,9 @@ impl VersionBatch<'_> {
                 skipped.push(row_key);
             } else {
                 count += self.remove_values(&row_key, |old| {
-                    (old.origin == at.origin || old.is_in(at.before)) && covers(replaces, old)
+                    let is_earlier = old.origin == at.origin || old.is_in(at.before);
+                    (is_earlier || injected_bug!(DeleteStepRemovesConcurrent))
+                        && covers(replaces, old)
                 })?;
             }
         }
