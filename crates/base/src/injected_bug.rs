@@ -75,6 +75,8 @@ bugs! {
     RetriedLetterKept,
     /// The rollup of a subject removes the messages of all subjects.
     RollupIgnoresSubject,
+    /// A stream with the retention `interest` removes a message at its first acknowledgement (STREAM-12).
+    InterestEndsAtFirstAck,
     /// The scrub hashes only the keys of a replica.
     ScrubIgnoresValues,
     /// The scrub hashes a view that is behind the marker (SCRUB-1).

@@ -46,7 +46,7 @@ extras! {
     Marks = "marks", 10;
     /// Dead letters are redriven, retried, cancelled and purged.
     DeadLetters = "dead-letters", 10;
-    /// A stream of JetStream removes messages by rollups, limits, purges and time.
+    /// A stream of JetStream removes messages by rollups, limits, purges, time and retention.
     Removals = "removals", 10;
     /// The scrub compares replicas, and in the end repairs one that was changed.
     Scrub = "scrub", 15;

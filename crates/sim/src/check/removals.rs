@@ -1,13 +1,15 @@
-//! A stream of JetStream removes exactly the messages that a rollup, a limit, a purge, a TTL or the
-//! maximum age dooms. A subject that expiry has emptied gets one marker.
+//! A stream of JetStream removes exactly the messages that a rollup, a limit, a purge, a TTL, the
+//! maximum age or its consumers doom. A subject that expiry has emptied gets one marker.
 //!
-//! Source: docs/jetstream.md and NATS ADR-43. The model gets the commands in the order in which
-//! they were applied. The next one follows only when a read has found all doomed messages gone.
+//! Source: STREAM-12, docs/jetstream.md and NATS ADR-43. The model gets the commands in the order in
+//! which they were applied. The next one follows only when a read has found all doomed messages gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::message_ttl::MessageTtl;
-use atoll_api::pull_op::{Conditional, Extras, PullOp, PullReply, Rejected, Rollup, matches};
+use atoll_api::pull_op::{
+    Conditional, Extras, Keep, PullOp, PullReply, Rejected, Rollup, Sent, matches,
+};
 use atoll_api::{Appended, Message, MessagePage, NewMessage, StreamOptions};
 use bytes::Bytes;
 
@@ -15,13 +17,22 @@ use super::{Violation, require};
 
 pub(crate) const CHECKER: &str = "removals";
 
-/// One stream without consumers.
+/// A pull consumer that gets each message once.
+#[derive(Default, Debug)]
+pub(crate) struct Consumer {
+    filter: Bytes,
+    /// The messages that it has taken, and whether it has settled them.
+    taken: BTreeMap<u64, bool>,
+}
+
+/// One stream.
 #[derive(Debug)]
 pub(crate) struct StreamModel {
     pub(crate) options: StreamOptions,
     pub(crate) extras: Extras,
     /// The offset of the next message, once all markers are appended.
     pub(crate) next: u64,
+    pub(crate) consumers: BTreeMap<Bytes, Consumer>,
     kept: BTreeMap<u64, NewMessage>,
     /// The messages that the cleanup of the stream has yet to remove.
     doomed: BTreeMap<u64, NewMessage>,
@@ -31,12 +42,20 @@ pub(crate) struct StreamModel {
     marked: BTreeSet<Bytes>,
 }
 
+impl Consumer {
+    /// The messages that it has taken and not settled.
+    pub(crate) fn open(&self) -> impl Iterator<Item = u64> {
+        self.taken.iter().filter(|(_, is_settled)| !**is_settled).map(|(offset, _)| *offset)
+    }
+}
+
 impl StreamModel {
     pub(crate) fn new() -> Self {
         Self {
             options: StreamOptions::default(),
             extras: Extras::default(),
             next: 1,
+            consumers: BTreeMap::new(),
             kept: BTreeMap::new(),
             doomed: BTreeMap::new(),
             is_expiring: false,
@@ -80,11 +99,43 @@ impl StreamModel {
                 });
                 PullReply::Removed { count: removed.count() as u64, resume }
             }
+            PullOp::Take { consumer, offsets, .. } => {
+                let taken = &mut self.consumers.entry(consumer.clone()).or_default().taken;
+                let sent = offsets.iter().map(|offset| {
+                    taken.insert(*offset, false);
+                    Some(Sent { sequence: taken.len() as u64, deliveries: 1 })
+                });
+                PullReply::Taken(sent.collect())
+            }
+            PullOp::Settle { consumer, verdicts } => {
+                let taken = &mut self.consumers.entry(consumer.clone()).or_default().taken;
+                taken.extend(verdicts.iter().map(|(offset, _)| (*offset, true)));
+                PullReply::Done
+            }
+            PullOp::PutConsumer { name, options, .. } => {
+                let filter = options.filters[0].clone();
+                self.consumers.insert(name.clone(), Consumer { filter, taken: BTreeMap::new() });
+                PullReply::Done
+            }
             other => unreachable!("no client sends {other:?}"),
         };
+        self.apply_retention();
         self.apply_limits();
         self.expire();
         require(*reply == expected, CHECKER, || format!("{op:?}: {reply:?}, not {expected:?}"))
+    }
+
+    pub(crate) fn delete_consumer(&mut self, name: &Bytes) {
+        self.consumers.remove(name);
+        self.apply_retention();
+    }
+
+    /// Checks that a scan has found the first messages that a consumer has yet to take.
+    pub(crate) fn on_scan(&self, consumer: &Bytes, found: &[u64]) -> Result<(), Violation> {
+        let Consumer { filter, taken } = &self.consumers[consumer];
+        let matching = self.kept.iter().filter(|(_, it)| matches(filter, &it.subject));
+        let due: Vec<u64> = matching.map(|it| *it.0).filter(|it| !taken.contains_key(it)).collect();
+        require(due.starts_with(found), CHECKER, || format!("a scan found {found:?} of {due:?}"))
     }
 
     /// Checks all messages of the stream. Returns whether its cleanup is complete.
@@ -116,6 +167,10 @@ impl StreamModel {
         if one.last_of_subject.is_some_and(|it| it != last) {
             return Err(Rejected::Last(last));
         }
+        if self.is_unwanted(self.next, subject) {
+            self.next += 1;
+            return Ok(Appended { offset: self.next - 1, duplicate: false });
+        }
         if is_subject_full && self.extras.discard_new_per_subject {
             return Err(Rejected::PerSubject);
         }
@@ -132,6 +187,26 @@ impl StreamModel {
         self.next += 1;
         self.kept.insert(offset, one.message.clone());
         Ok(Appended { offset, duplicate: false })
+    }
+
+    /// STREAM-12.
+    fn is_unwanted(&self, offset: u64, subject: &[u8]) -> bool {
+        let matching = self.consumers.values().filter(|it| matches(&it.filter, subject));
+        let mut settled = matching.map(|it| it.taken.get(&offset) == Some(&true));
+        match self.extras.keep {
+            Keep::Limits => false,
+            Keep::UntilAcked => settled.any(|it| it),
+            Keep::WhileWanted => settled.all(|it| it),
+        }
+    }
+
+    /// Dooms the messages that the consumers are done with.
+    fn apply_retention(&mut self) {
+        for (offset, message) in self.kept.clone() {
+            if self.is_unwanted(offset, &message.subject) {
+                self.doomed.extend(self.kept.remove_entry(&offset));
+            }
+        }
     }
 
     /// Dooms the oldest messages of the stream and of each subject that is over its limit.

@@ -1,16 +1,18 @@
 //! A gateway of JetStream that removes messages in each way: by rollups, limits, changes of the
-//! limits, purges, TTLs and a maximum age. After each command it reads the stream, until the
-//! messages that the command dooms are gone.
+//! limits, purges, TTLs, a maximum age and acknowledgements. After each command it reads the
+//! stream, until the messages that the command dooms are gone.
 
 use atoll_api::message_ttl::TTL_HEADER;
-use atoll_api::pull_op::{Conditional, Extras, PullOp, Rollup};
-use atoll_api::{MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions};
-use atoll_base::{Failure, Feature, Rng};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_api::pull_op::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start, Verdict};
+use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
+use atoll_api::{Command, MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions};
+use atoll_base::{Code, Failure, Feature, Rng};
+use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
+use bytes::Bytes;
 
 use super::ClientContext;
 use super::account_group::Group;
-use super::sequential::{Name, Next, Pages, Workload};
+use super::sequential::{Call, Name, Next, Pages, Workload};
 use crate::check::Violation;
 use crate::check::removals::{CHECKER, StreamModel};
 use crate::check::true_time::Moment;
@@ -18,6 +20,8 @@ use crate::value::REMOVED_FROM;
 
 const SUBJECTS: [&str; 4] = ["a.x", "a.y", "b.x", "c"];
 const FILTERS: [&str; 4] = ["a.x", "a.*", "*.x", ">"];
+/// The consumers are named after their filters. Those of a work queue must not overlap.
+const CONSUMERS: [&str; 3] = ["a.*", "b.x", "*.x"];
 const MAX_AGE_MS: u64 = 200;
 /// A stamp that is so far ahead of the true time came from wrong clocks.
 const AHEAD_MAX_MS: u64 = 10_000;
@@ -31,6 +35,8 @@ pub(crate) struct Remover {
     model: Option<StreamModel>,
     pages: Pages,
     must_read: bool,
+    /// The command that follows from the last result.
+    planned: Option<PullOp>,
     /// When the last message with a TTL was sent, and that TTL, until the message is gone.
     expiring: Option<(Moment, u64)>,
 }
@@ -48,26 +54,67 @@ impl Remover {
             model: None,
             pages: Pages::default(),
             must_read: false,
+            planned: None,
             expiring: None,
         }
     }
 
-    fn choose(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
-        let Some(model) = &self.model else {
-            let allows_ttl =
-                ctx.record.formats.newest.has(Feature::MessageTtls) && self.rng.chance(2, 3);
-            let marker_ttl_seconds = u64::from(allows_ttl && self.rng.chance(1, 2));
-            let extras =
-                Extras { allows_rollup: true, allows_ttl, marker_ttl_seconds, ..Extras::default() };
-            return PullOp::Configure { options: StreamOptions::default(), extras, creates: true };
+    fn command(&self, op: PullOp) -> Call {
+        self.stream.stream_command(StreamOp::Pull { stream: self.stream.key.clone(), op })
+    }
+
+    fn create(&mut self, ctx: &ClientContext<'_>) -> PullOp {
+        let allows_ttl =
+            ctx.record.formats.newest.has(Feature::MessageTtls) && self.rng.chance(2, 3);
+        let marker_ttl_seconds = u64::from(allows_ttl && self.rng.chance(1, 2));
+        let keep = if self.rng.chance(1, 4) { Keep::UntilAcked } else { Keep::Limits };
+        let extras = Extras {
+            keep,
+            allows_rollup: true,
+            allows_ttl,
+            marker_ttl_seconds,
+            ..Extras::default()
         };
+        PullOp::Configure { options: StreamOptions::default(), extras, creates: true }
+    }
+
+    /// A call of a consumer, or one that creates or deletes it.
+    fn consume(&mut self) -> Call {
+        let model = self.model.as_ref().expect("the stream is created");
+        let count = if model.extras.keep == Keep::UntilAcked { 2 } else { CONSUMERS.len() };
+        let consumer = Bytes::from(*self.rng.pick(&CONSUMERS[..count]).expect("not empty"));
+        let Some(found) = model.consumers.get(&consumer) else {
+            // The wait for an acknowledgement never ends.
+            let (filters, wait_ms) = (vec![consumer.clone()], vec![1 << 50]);
+            let options = PullOptions { filters, wait_ms, ..PullOptions::default() };
+            let (name, start) = (consumer, Start::Offset(1));
+            return self.command(PullOp::PutConsumer { name, options, start, replaces: None });
+        };
+        let settled = found.open().filter(|_| self.rng.chance(1, 2));
+        let verdicts: Vec<_> = settled.map(|offset| (offset, Verdict::Ack)).collect();
+        let stream = self.stream.key.clone();
+        if self.rng.chance(1, 12) {
+            return self.stream.stream_command(StreamOp::DeleteConsumer { stream, consumer });
+        }
+        if !verdicts.is_empty() {
+            return self.command(PullOp::Settle { consumer, verdicts });
+        }
+        let (select, limit) = (Select::Consumer(consumer), self.rng.range(1, 6));
+        let query = PullQuery::Scan { select, from: 0, limit, unless: None };
+        self.stream.call(RequestBody::Stream(StreamQuery::Pull { stream, query }))
+    }
+
+    fn change_stream(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
+        let model = self.model.as_ref().expect("the stream is created");
+        // The model has the rules of format 6 for the messages that nobody wants.
+        let may_change_keep = ctx.record.formats.oldest.has(Feature::RetentionChanges);
         let (mut options, mut extras) = (model.options, model.extras.clone());
         // One limit changes at a time. The order in which two of them remove messages is open.
         match self.rng.below(50) {
             _ if options.max_age_ms.is_some() => options.max_age_ms = None,
             0 => options.max_age_ms = Some(MAX_AGE_MS),
             1..4 => options.max_messages = Some(self.rng.below(12)).filter(|it| *it > 1),
-            4..7 => extras.per_subject_max = self.rng.below(4),
+            4..7 if extras.keep == Keep::Limits => extras.per_subject_max = self.rng.below(4),
             7 | 8 => {
                 extras.discard_new = self.rng.chance(1, 2);
                 extras.discard_new_per_subject = extras.discard_new && self.rng.chance(1, 2);
@@ -79,6 +126,10 @@ impl Remover {
                 return PullOp::Remove { from, before: from + self.rng.below(12), filter };
             }
             15 if extras.allows_ttl && model.has_room() => return self.publish_with_ttl(ctx),
+            16 | 17 if may_change_keep && extras.keep == Keep::Limits => {
+                extras.keep = Keep::WhileWanted;
+            }
+            16 if extras.keep == Keep::WhileWanted => extras.keep = Keep::Limits,
             _ => {
                 let count = self.rng.range(1, 4);
                 return PullOp::Publish((0..count).map(|_| self.message(ctx)).collect());
@@ -114,6 +165,39 @@ impl Remover {
         let last = model.offsets_of(&message.subject).last().copied().unwrap_or(0);
         let last_of_subject = self.rng.chance(1, 4).then(|| last + self.rng.below(4) / 3);
         Conditional { message, last_of_subject, rollup, ..Conditional::default() }
+    }
+
+    fn on_command(
+        &mut self,
+        op: &StreamOp,
+        result: Result<ResponseBody, Failure>,
+    ) -> Result<(), Violation> {
+        let model = self.model.get_or_insert_with(StreamModel::new);
+        self.must_read = true;
+        match (op, result) {
+            (StreamOp::Pull { op, .. }, Ok(ResponseBody::Command(Reply::Pull(reply)))) => {
+                return model.on_command(op, &reply);
+            }
+            (StreamOp::DeleteConsumer { consumer, .. }, Ok(_)) => model.delete_consumer(consumer),
+            // The retention changes only when the stream has looked at all messages for the last change.
+            (StreamOp::Pull { op: op @ PullOp::Configure { extras, .. }, .. }, Err(failure))
+                if failure.code == Code::PreconditionFailed && extras.keep != model.extras.keep =>
+            {
+                self.planned = Some(op.clone());
+            }
+            (_, other) => {
+                return Err(Violation::new(CHECKER, format!("{op:?} returned {other:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn on_scan(&mut self, consumer: Bytes, scanned: &Scanned) -> Result<(), Violation> {
+        let offsets: Vec<u64> = scanned.fresh.iter().map(|it| it.offset).collect();
+        self.model.as_ref().expect("the stream is created").on_scan(&consumer, &offsets)?;
+        let (version, cursor) = (scanned.seen.version, scanned.resume);
+        self.planned = Some(PullOp::Take { consumer, version, offsets, cursor });
+        Ok(())
     }
 
     fn on_read(
@@ -153,11 +237,14 @@ impl Workload for Remover {
         if self.must_read {
             return Next::Call(self.stream.call(self.pages.request(stream)));
         }
-        if ctx.record.is_closing {
-            return Next::Done;
-        }
-        let op = self.choose(ctx);
-        Next::Call(self.stream.stream_command(StreamOp::Pull { stream, op }))
+        let op = match self.planned.take() {
+            Some(op) => op,
+            None if ctx.record.is_closing => return Next::Done,
+            None if self.model.is_none() => self.create(ctx),
+            None if self.rng.chance(1, 3) => return Next::Call(self.consume()),
+            None => self.change_stream(ctx),
+        };
+        Next::Call(self.command(op))
     }
 
     fn is_waiting_for_time(&self) -> bool {
@@ -171,12 +258,16 @@ impl Workload for Remover {
         ctx: &mut ClientContext<'_>,
     ) -> Result<(), Violation> {
         match (request, result) {
-            (RequestBody::Command(command), Ok(ResponseBody::Command(Reply::Pull(reply))))
-                if let Op::Stream(StreamOp::Pull { op, .. }) = &command.op =>
-            {
-                self.must_read = true;
-                self.model.get_or_insert_with(StreamModel::new).on_command(op, &reply)
+            (RequestBody::Command(Command { op: Op::Stream(op), .. }), result) => {
+                self.on_command(op, result)
             }
+            (
+                RequestBody::Stream(StreamQuery::Pull {
+                    query: PullQuery::Scan { select: Select::Consumer(consumer), .. },
+                    ..
+                }),
+                Ok(ResponseBody::Stream(StreamQueryResponse::Pull(PullResponse::Scanned(scanned)))),
+            ) => self.on_scan(consumer.clone(), &scanned),
             (RequestBody::Stream(_), Ok(body)) => match self.pages.on_response(body) {
                 Some(page) => self.on_read(&page, ctx),
                 None => Ok(()),

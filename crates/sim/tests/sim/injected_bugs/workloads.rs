@@ -36,6 +36,11 @@ fn rollup_that_removes_other_subjects_is_caught() {
 }
 
 #[test]
+fn removal_of_a_message_that_a_consumer_wants_is_caught() {
+    is_caught_by(Extra::Removals, InjectedBug::InterestEndsAtFirstAck, &["removals"]);
+}
+
+#[test]
 fn scrub_that_reports_healthy_replicas_is_caught() {
     is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresMarker, &["scrub: SCRUB-1"]);
 }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use atoll_api::pull_op::{Keep, PullReply};
-use atoll_base::Timestamp;
+use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
 use super::filter_index::FilterIndex;
@@ -171,6 +171,9 @@ impl StreamState {
         match self.keep() {
             Keep::Limits => Ok(false),
             Keep::UntilAcked => settled.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false)),
+            Keep::WhileWanted if injected_bug!(InterestEndsAtFirstAck) => {
+                settled.reduce(|a, b| Ok(a? || b?)).unwrap_or(Ok(true))
+            }
             Keep::WhileWanted => settled.find(|it| !matches!(it, Ok(true))).unwrap_or(Ok(true)),
         }
     }
