@@ -278,7 +278,7 @@ fn new_client(rng: &mut Rng) -> (ClientId, Sequence) {
 }
 
 /// Whether a repeat would get the same refusal. A node that refuses a command for its format has
-/// yet to learn of an upgrade.
+/// yet to learn of an upgrade, and a keyspace that is over its quota gets room again.
 fn is_final(failure: &Failure, request: &RequestBody) -> bool {
     let is_refused_by = |format| match request {
         RequestBody::Command(command) => {
@@ -287,5 +287,7 @@ fn is_final(failure: &Failure, request: &RequestBody) -> bool {
         }
         _ => false,
     };
-    failure.retry == Retry::Never && !(1..ClusterFormat::NEWEST.0).any(is_refused_by)
+    failure.retry == Retry::Never
+        && failure.code != Code::DiskFull
+        && !(1..ClusterFormat::NEWEST.0).any(is_refused_by)
 }
