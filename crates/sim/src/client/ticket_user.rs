@@ -14,7 +14,7 @@ use atoll_api::{
 };
 use atoll_base::{ClientId, Code, Failure, Feature, Happened, Rng, Sequence, ShardId};
 use atoll_cluster::call::Call;
-use atoll_cluster::txn::{self, Coordinator, Division, Outcome, Plan, Step};
+use atoll_cluster::txn::{self, Coordinator, Division, Outcome, Plan, Request, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 
 use super::ClientContext;
@@ -83,6 +83,8 @@ pub(crate) struct TicketUser {
     /// The id of the last transaction, and its user.
     last_id: (ClientId, Sequence),
     sender: User,
+    /// Whether a transaction has begun while a node did not record the users of commands yet.
+    has_begun_without_owners: bool,
     ticket: Option<Ticket>,
     /// The groups whose keys are read before the next transaction.
     unread: Vec<usize>,
@@ -102,6 +104,7 @@ impl TicketUser {
             coordinators: Default::default(),
             unsettled: VecDeque::new(),
             sender: None,
+            has_begun_without_owners: false,
             ticket: None,
             unread: Vec::new(),
             checker: Tickets::default(),
@@ -159,6 +162,7 @@ impl TicketUser {
 
     fn begin(&mut self, ctx: &mut ClientContext<'_>) {
         let format = ctx.record.formats.newest;
+        self.has_begun_without_owners |= !ctx.record.formats.oldest.has(Feature::ResourceOwners);
         let mut written: Vec<usize> = (0..self.groups.len()).collect();
         self.rng.shuffle(&mut written);
         written.truncate(if self.rng.chance(2, 3) { WIDTH } else { 1 });
@@ -234,14 +238,8 @@ impl TicketUser {
                 Step::Send(requests) | Step::Release(requests) => {
                     *open = requests.len();
                     let user = user.clone();
-                    for mut request in requests {
-                        if user.is_some() && ctx.record.formats.newest.has(Feature::ResourceOwners)
-                        {
-                            name_user(&mut request.body, SENDER);
-                        }
-                        request.body = as_user(request.body, &user);
-                        let slot = at * WIDTH + request.number;
-                        self.send(slot, Job::Step, RetryingCall::of_txn(request, TIMEOUT), ctx);
+                    for request in requests {
+                        self.send_step(at, request, &user, ctx);
                     }
                 }
                 Step::FindKeyspace(_) => coordinator.on_keyspace(Ok(true)),
@@ -251,6 +249,28 @@ impl TicketUser {
                 _ => self.coordinators[at] = None,
             }
         }
+    }
+
+    fn send_step(
+        &mut self,
+        at: usize,
+        mut request: Request,
+        user: &User,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        if user.is_some() && ctx.record.formats.newest.has(Feature::ResourceOwners) {
+            name_user(&mut request.body, SENDER);
+        }
+        let forgets = matches!(
+            request.body,
+            RequestBody::Command(Command { op: Op::Intent(IntentOp::Forget { .. }), .. })
+        );
+        request.body = as_user(request.body, user);
+        let slot = at * WIDTH + request.number;
+        let mut call = RetryingCall::of_txn(request, TIMEOUT);
+        // Only a node deletes a decision without an owner. The end of the run checks that it has.
+        call.may_be_denied = forgets && user.is_some() && self.has_begun_without_owners;
+        self.send(slot, Job::Step, call, ctx);
     }
 
     fn on_step(
