@@ -9,6 +9,7 @@
 //! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
+//! - [`knob`]: the budgets and thresholds that the simulator makes tiny.
 //! - [`backoff`]: the pauses between attempts.
 //! - [`work`]: counts the work of a lane's turn.
 //!
@@ -25,6 +26,7 @@ pub mod format;
 pub mod histogram;
 pub mod id;
 pub mod injected_bug;
+pub mod knob;
 pub mod member;
 pub mod ordkey;
 pub mod rng;

@@ -27,6 +27,7 @@ pub mod description;
 pub mod descriptor;
 pub mod job;
 mod key_ranges;
+pub mod knobs;
 pub mod leaderless;
 pub mod lease_walk;
 pub mod placement;

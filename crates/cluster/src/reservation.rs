@@ -18,11 +18,10 @@ use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
 use crate::key_ranges::coalesce;
+use crate::knobs;
 
 /// How long a reservation lasts after it is granted.
 pub const RESERVED_FOR: Duration = Duration::from_secs(1);
-/// Ranges of one reservation. A transaction with more reserves one range that covers them.
-pub const RESERVED_RANGES_MAX: usize = 256;
 
 /// Identifies a transaction across its attempts. The smaller one goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,7 +63,7 @@ impl ReservedKeys {
         ranges.retain(|range| !range.is_empty());
         coalesce(&mut ranges);
         if let [first, .., last] = &ranges[..]
-            && ranges.len() > RESERVED_RANGES_MAX
+            && ranges.len() > knobs::reserved_ranges_max()
         {
             return Self(vec![KeyRange { start: first.start.clone(), end: last.end.clone() }]);
         }

@@ -15,8 +15,7 @@ use atoll_api::refusal::{DEADLINE_PASSED, Refusal};
 use atoll_base::backoff::{doubled, with_jitter};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 
-/// Redirections that are followed without waiting.
-const REDIRECTIONS_AT_ONCE: u32 = 3;
+use crate::knobs;
 
 /// The backoff limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,7 +107,7 @@ impl RetryPolicy {
         let target = target(&failure);
         let redirected = matches!(target, Target::Node(_) | Target::Refreshed);
         attempts.redirected += u32::from(redirected);
-        if redirected && attempts.redirected <= REDIRECTIONS_AT_ONCE {
+        if redirected && attempts.redirected <= knobs::redirections_at_once() {
             return Decision::Retry { wait: Duration::ZERO, target };
         }
         let grown = doubled(self.backoff_min, attempts.failed - 1, self.backoff_max);
@@ -240,7 +239,7 @@ mod tests {
     fn redirects_are_immediate_and_bounded() {
         let mut case = Case::new();
         let moved = || failure(Code::NotLeader).with_leader(Some(NodeId(2)));
-        for _ in 0..REDIRECTIONS_AT_ONCE {
+        for _ in 0..knobs::redirections_at_once() {
             let decision = case.decide(moved(), Repeatable::Always, LONG);
             let target = Target::Node(NodeId(2));
             assert_eq!(decision, Decision::Retry { wait: Duration::ZERO, target });

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// A chunk with more entries is split in half.
-const CHUNK_MAX: usize = 64;
+use crate::knobs;
 
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
@@ -84,8 +83,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             Some(entry) => entry.1 = value,
             None => chunk.insert(at, (key, value)),
         }
-        if chunk.len() > CHUNK_MAX {
-            let upper = chunk.split_off(CHUNK_MAX / 2);
+        if chunk.len() > knobs::map_chunk_max() {
+            let upper = chunk.split_off(knobs::map_chunk_max() / 2);
             chunk.shrink_to_fit();
             chunks.insert(index + 1, Arc::new(upper));
         }
@@ -230,6 +229,6 @@ mod tests {
         let mut new = old.clone();
         new.insert(7_000, Counted(1, &visits));
         assert_eq!(new.differences(&old), [&7_000].into());
-        assert!(visits.get() <= 2 * CHUNK_MAX, "{} visits", visits.get());
+        assert!(visits.get() <= 2 * knobs::map_chunk_max(), "{} visits", visits.get());
     }
 }

@@ -23,11 +23,9 @@ use atoll_api::KeyRange;
 use atoll_base::{Code, Failure, Retry, Revision, injected_bug};
 
 use crate::call::unexpected;
+use crate::knobs;
 use crate::request::{RequestBody, ResponseBody, WRITES_DELAYED_MAX, WRITES_DELAYED_SHORT};
 
-/// Rounds before writes are delayed: the first time if rounds are short, and otherwise.
-const ROUNDS_FREE_FIRST: u32 = 4;
-const ROUNDS_FREE: u32 = 2;
 /// Rounds during one delay. The first may see writes that were already in flight.
 const ROUNDS_DELAYED: u32 = 3;
 const DELAY_MIN: Duration = Duration::from_millis(20);
@@ -220,7 +218,7 @@ impl SnapshotRounds {
         }
         self.rounds += 1;
         let is_quick = self.delays == 0 && self.slowest_round() < DELAY_MIN;
-        let rounds_free = if is_quick { ROUNDS_FREE_FIRST } else { ROUNDS_FREE };
+        let rounds_free = if is_quick { knobs::quick_rounds_free() } else { knobs::rounds_free() };
         match self.delay {
             Some(delay) if self.rounds >= ROUNDS_DELAYED => {
                 self.delay_min = delay.time * 2;

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use atoll_base::Time;
 
-/// A lane is busy from this many shards that propose within one heartbeat interval.
-const BUSY_SHARDS: usize = 16;
+use crate::knobs;
 
 /// Counts the shards that propose in the current heartbeat interval and in the one before.
 #[derive(Default)]
@@ -33,6 +32,6 @@ impl Activity {
             *self = Self { interval, current: 0, previous, ..*self };
         }
         self.current += usize::from(counted_in.replace(interval) != Some(interval));
-        self.current.max(self.previous) >= BUSY_SHARDS || self.is_assumed_busy
+        self.current.max(self.previous) >= knobs::busy_shards() || self.is_assumed_busy
     }
 }

@@ -16,14 +16,14 @@ use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
+use crate::knobs;
+
 /// The missed occurrences that [`Missed::All`] publishes after an outage.
 pub(crate) const MISSED_MAX: usize = 1000;
 /// The occurrences of a cron expression that count as skipped after an outage. Each takes a search.
 const COUNTED_MAX: usize = 100;
 /// The most time between two steps of a schedule that publishes what it has missed.
 const CATCH_UP_GAP_MS: u64 = 10_000;
-/// After so many such steps, it checks again how far it is behind. A full stream may slow it down.
-const CATCH_UP_STEPS: u64 = 100;
 
 /// The parsed timing of a schedule.
 pub(crate) enum Calendar {
@@ -146,7 +146,10 @@ impl Calendar {
         // Then an earlier step has left out what the policy does not keep.
         let is_catching_up = schedule.missed == Missed::All
             && (now.saturating_sub(CATCH_UP_GAP_MS)..=now).contains(&state.advanced_at)
-            && !state.published.wrapping_add(state.skipped).is_multiple_of(CATCH_UP_STEPS);
+            && !state
+                .published
+                .wrapping_add(state.skipped)
+                .is_multiple_of(knobs::schedule_catch_up_steps());
         let is_outage = first < in_time_from && !is_catching_up;
         let due = match is_outage || injected_bug!(LateOccurrenceLost) {
             true => self.oldest_kept(schedule.missed, first..=now, work),

@@ -18,17 +18,13 @@ use std::time::Duration;
 use atoll_base::{Time, injected_bug};
 use bytes::Bytes;
 
+use crate::knobs;
+
 /// A receiver repeats its pull after this time.
 pub(crate) const PULL_INTERVAL: Duration = Duration::from_millis(500);
-/// Limits on what is in flight. The last chunk may exceed the bytes.
-const WINDOW_BYTES_MAX: usize = 8 << 20;
-const WINDOW_CHUNKS_MAX: usize = 64;
-/// Chunks sent for one pull. Reading them blocks the lane.
-const BURST_MAX: usize = 4;
 /// Below [`PULL_INTERVAL`], so that on a fast link the first repeated pull is served.
 const TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-const SMALL_CHUNK_BYTES: usize = 16 << 10;
 
 /// An encoded chunk. `P` is a position in the snapshot.
 #[derive(Clone)]
@@ -127,7 +123,7 @@ impl<P: Clone + Ord> SendWindow<P> {
     /// A small chunk is cheap to repeat. A receiver may refuse the head of a snapshot for long.
     fn timeout_of_first(&self) -> Duration {
         match self.unacknowledged.front() {
-            Some(it) if it.chunk.data.len() < SMALL_CHUNK_BYTES => {
+            Some(it) if it.chunk.data.len() < knobs::small_chunk_bytes() => {
                 self.timeout.min(2 * TIMEOUT_MIN)
             }
             _ => self.timeout,
@@ -150,7 +146,7 @@ impl<P: Clone + Ord> SendWindow<P> {
             self.timeout = TIMEOUT_MIN;
         }
         let wanted = 2 * newest.in_flight as u128 * self.fastest.min(took).as_nanos();
-        let largest = WINDOW_CHUNKS_MAX.min(self.size + count) as u128;
+        let largest = knobs::window_chunks_max().min(self.size + count) as u128;
         let wanted = if took.is_zero() { largest } else { wanted.div_ceil(took.as_nanos()) };
         self.size = wanted.clamp(1, largest) as usize;
     }
@@ -162,7 +158,7 @@ impl<P: Clone + Ord> SendWindow<P> {
         mut read: impl FnMut(P) -> Result<WindowChunk<P>, String>,
     ) -> Result<Vec<WindowChunk<P>>, String> {
         let mut chunks = Vec::new();
-        while self.in_flight < self.size && chunks.len() < BURST_MAX {
+        while self.in_flight < self.size && chunks.len() < knobs::chunks_per_pull() {
             let in_flight = self.in_flight + 1;
             if let Some(sent) = self.unacknowledged.get_mut(self.in_flight) {
                 atoll_base::cov_mark!("a snapshot chunk was sent again");
@@ -170,7 +166,8 @@ impl<P: Clone + Ord> SendWindow<P> {
                 chunks.push(sent.chunk.clone());
             } else {
                 let bytes = self.unacknowledged_bytes();
-                let Some(at) = self.unread.clone().filter(|_| bytes < WINDOW_BYTES_MAX) else {
+                let Some(at) = self.unread.clone().filter(|_| bytes < knobs::window_bytes_max())
+                else {
                     break;
                 };
                 let chunk = read(at)?;
@@ -193,7 +190,7 @@ impl<P: Ord, C> EarlyChunks<P, C> {
     /// Keeps a chunk of this many bytes, unless a whole window is here.
     pub(crate) fn keep(&mut self, at: P, chunk: C, bytes: usize) {
         let held: usize = self.0.values().map(|(_, bytes)| bytes).sum();
-        if self.0.len() < WINDOW_CHUNKS_MAX && held < WINDOW_BYTES_MAX {
+        if self.0.len() < knobs::window_chunks_max() && held < knobs::window_bytes_max() {
             atoll_base::cov_mark!("a snapshot chunk overtook another one");
             self.0.insert(at, (chunk, bytes));
         }

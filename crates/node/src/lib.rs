@@ -71,6 +71,7 @@ mod error_text;
 mod flow_control;
 pub mod health;
 pub mod input;
+pub mod knobs;
 pub mod lane;
 mod leaderless;
 mod log_hold;

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, Time, injected_bug};
 
-/// The segments that a hold may keep for a live receiver, beyond the node's budget. Writers are slowed
-/// down in the second half of them.
-const EXTRA_SEGMENTS: usize = 24;
+use crate::knobs;
+
 /// A receiver that shows no progress for this long has failed.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 /// The slowest installation that is waited for, in bytes per second.
@@ -76,14 +75,14 @@ impl LogHold {
     /// How much writers must be slowed down, in percent. Segments that the receiver has passed count
     /// by half. Otherwise writers would settle at its speed, and it would never reach them.
     pub(crate) fn pressure(&self, budget: usize) -> u8 {
-        let (used, half) = (self.segments.len() + self.released / 2, EXTRA_SEGMENTS / 2);
+        let (used, half) = (self.segments.len() + self.released / 2, knobs::extra_segments() / 2);
         let percent = (used.saturating_sub(budget + half) * 100 / half).min(100) as u8;
         if self.is_over_budget { 0 } else { percent }
     }
 
     /// The segments that it may keep on a node with this budget.
     pub(crate) fn segments_max(&self, budget: usize, now: Time) -> usize {
-        if now < self.until { budget + EXTRA_SEGMENTS } else { budget }
+        if now < self.until { budget + knobs::extra_segments() } else { budget }
     }
 
     /// The log has a new segment, and the entries through this index keep old ones.

@@ -9,14 +9,14 @@ use atoll_state_machine::snapshot::TreeSpan;
 use atoll_storage::engine::borrowed;
 use atoll_storage::{Direction, Engine};
 
-/// A lane counts this many bytes, then pauses: 25 MiB per second.
-pub(crate) const COUNT_BYTES: u64 = 256 << 10;
+use crate::knobs;
+
 /// It also counts this many times what it has written, up to a limit per step. Otherwise a count
 /// would never reach the end of a shard that is being loaded, and the shard would not split.
 pub(crate) const COUNT_PER_WRITTEN: u64 = 4;
 pub(crate) const COUNT_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const COUNT_PAUSE: Duration = Duration::from_millis(10);
-/// The fixed cost of a page and of a key, charged against `COUNT_BYTES`.
+/// The fixed cost of a page and of a key, charged against `knobs::count_bytes`.
 pub(crate) const PAGE_COST: u64 = 4 << 10;
 pub(crate) const KEY_COST: u64 = 64;
 
@@ -79,7 +79,7 @@ impl SpanCount {
             let (key, head) = pair.ok()?;
             self.bytes += (key.len() + head.value_len) as u64;
             cost += (key.len() + head.bytes.len()) as u64 + KEY_COST;
-            if cost >= COUNT_BYTES {
+            if cost >= knobs::count_bytes() {
                 self.left = Some((tree, (Bound::Excluded(key), span.1.clone())));
                 break;
             }

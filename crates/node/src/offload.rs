@@ -20,10 +20,8 @@ use atoll_cluster::{ResponseBody, ShardResponse};
 use atoll_state_machine::{Applied, MachineError, StateMachine};
 use atoll_storage::Engine;
 
+use crate::knobs;
 use crate::pending_request::PendingRequest;
-
-/// The large reads of a lane that may wait for the other thread. One shard gets half of them.
-const READS_MAX: usize = 4;
 
 type Work = Box<dyn FnOnce(&dyn Engine) -> Result<Outcome, MachineError> + Send>;
 
@@ -91,7 +89,9 @@ impl Tasks {
         read: impl FnOnce() -> Result<ResponseBody, Failure> + Send + 'static,
     ) -> Option<ShardResponse> {
         let own = self.readers.range((shard, 0)..(shard, u64::MAX)).count();
-        if own >= READS_MAX / 2 || self.readers.len() >= READS_MAX {
+        if own >= knobs::offloaded_reads_max() / 2
+            || self.readers.len() >= knobs::offloaded_reads_max()
+        {
             let text =
                 format!("large read of shard {shard} refused for now: others are still running");
             return Some(caller.answer(Err(Failure::new(Code::Overloaded, text))));

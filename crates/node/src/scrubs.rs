@@ -11,9 +11,8 @@ use atoll_storage::engine::{FileVerifier, hash_pair};
 use atoll_storage::{EngineError, ReadView};
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::turn::TurnContext;
-
-const PAGE_BYTES: u64 = 512 << 10;
 
 /// The checks in progress, by id, with their expiry.
 #[derive(Default)]
@@ -71,7 +70,7 @@ impl ReplicaHash {
 
     pub(crate) fn read_page(&mut self) -> Result<u64, Failure> {
         (self.is_reading, self.marker, self.base) = (true, None, None);
-        let read = self.reader.read(PAGE_BYTES, |_, key, value| {
+        let read = self.reader.read(knobs::scrub_page_bytes(), |_, key, value| {
             if !self.replaced.contains(key) {
                 let value = if injected_bug!(ScrubIgnoresValues) { &[][..] } else { &value };
                 self.sum = self.sum.wrapping_add(hash_pair(key, value));

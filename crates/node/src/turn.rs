@@ -21,6 +21,7 @@ use crate::catch_ups::CatchUps;
 use crate::config::LaneConfig;
 use crate::flow_control::FlowControl;
 use crate::health::{ClockReading, Health, TimeTrust};
+use crate::knobs;
 use crate::offload::{Outcome, TaskState, Tasks};
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
@@ -94,24 +95,19 @@ pub(crate) struct TurnContext {
     pub(crate) over_quota: BTreeMap<ShardId, Failure>,
 }
 
-/// Further reads wait for the next turn, so that heartbeats and writes are not delayed for long.
-const BYTES_READ_PER_TURN: u64 = 16 << 20;
 /// What a row of the engine counts against that besides its bytes, and what an item of a list does.
 pub(crate) const ROW_BYTES: u64 = 512;
 pub(crate) const ITEM_BYTES: u64 = 64;
 
-/// Further shards apply their entries in the next turn.
-const APPLY_COST_PER_TURN: u64 = 64 << 20;
-
 impl TurnContext {
     /// Whether the turn should apply the entries of no further shard.
     pub(crate) fn has_applied_enough(&self) -> bool {
-        self.apply_cost + self.tombstone_bytes() >= APPLY_COST_PER_TURN
+        self.apply_cost + self.tombstone_bytes() >= knobs::apply_cost_per_turn()
     }
 
     /// Whether the turn should serve no more reads.
     pub(crate) fn has_read_enough(&self) -> bool {
-        self.bytes_read + self.tombstone_bytes() >= BYTES_READ_PER_TURN
+        self.bytes_read + self.tombstone_bytes() >= knobs::bytes_read_per_turn()
     }
 
     /// Begins a phase of the turn. The tombstones that it passes count only against its own budget.
@@ -125,7 +121,7 @@ impl TurnContext {
 
     /// Counts a scan that does not report what it has visited, and whose limit is a few megabytes.
     pub(crate) fn count_scan(&mut self) {
-        self.bytes_read += BYTES_READ_PER_TURN / 64;
+        self.bytes_read += knobs::bytes_read_per_turn() / 64;
     }
 
     pub(crate) fn new(config: LaneConfig, engine: Arc<dyn Engine>) -> Self {

@@ -19,13 +19,11 @@ use std::time::Duration;
 use atoll_base::{LogIndex, NodeId, Time};
 
 use crate::core::{RaftCore, StepContext};
+use crate::knobs;
 use crate::progress::{Progress, SendState};
 
 /// One of this many heartbeats is never replaced.
 const REPLACED_PERIOD: u32 = 4;
-
-/// One of this many read rounds goes to all followers, to find the fastest ones.
-const FULL_ROUND_PERIOD: u64 = 16;
 
 /// How long a commit notice or a read round that was omitted for a follower may wait. Requests that
 /// follow each other within this time are a quick series.
@@ -82,7 +80,7 @@ impl RaftCore {
     pub(crate) fn may_narrow_round(&self, number: u64, now: Time) -> bool {
         self.coalescing.is_on
             && self.reads.rounds.is_empty()
-            && !number.is_multiple_of(FULL_ROUND_PERIOD)
+            && !number.is_multiple_of(knobs::full_round_period())
             && is_recent(self.reads.lease_from, now)
             && self.is_quorum_of(|progress| progress.has_confirmed_round && progress.alive)
     }

@@ -10,6 +10,7 @@ use crate::config::{Config, injected_bug};
 use crate::counters::Counters;
 use crate::history::History;
 use crate::input::Input;
+use crate::knobs;
 use crate::load::load;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
@@ -22,10 +23,6 @@ use crate::state::{
     ForwardedReads, Handover, PrimaryBackup, Reads, RecoveryProgress, StateHealth, Transfer,
 };
 use crate::writes::Writes;
-
-/// With this many pending writes, no further one is begun only to carry a message. A leader repeats
-/// its probes while a follower's disk hangs, and each answer would wait in memory.
-const WRITES_PENDING_MAX: usize = 256;
 
 /// A core's role (thesis 3.3).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -433,7 +430,7 @@ impl RaftCore {
         let has_write = self.recorded != self.hard_state() || t.out.write.is_some();
         if !has_write && self.writes.is_empty() {
             t.out.messages.push(message);
-        } else if has_write || self.writes.len() < WRITES_PENDING_MAX {
+        } else if has_write || self.writes.len() < knobs::pending_writes_max() {
             self.open_write(t).after.push(message);
         }
     }

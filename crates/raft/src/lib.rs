@@ -72,6 +72,7 @@ pub mod injected_bug;
 pub mod input;
 mod interim;
 mod invariants;
+pub mod knobs;
 mod load;
 mod log_loss;
 pub mod membership;

@@ -3,6 +3,7 @@
 use atoll_base::EntryKind;
 
 use crate::history::History;
+use crate::knobs;
 use crate::membership::Membership;
 use crate::raft_log::RaftLog;
 use crate::reader::{LogReader, ReadError};
@@ -13,12 +14,11 @@ pub(crate) fn load(
     view: &mut RaftLog,
     history: &mut History,
 ) -> Result<(), ReadError> {
-    const CHUNK_BYTES: usize = 1 << 20;
     let last = log.last_index();
     let mut chunk = Vec::new();
     while view.last() < last {
         chunk.clear();
-        log.entries(view.last().next(), last.next(), CHUNK_BYTES, &mut chunk)?;
+        log.entries(view.last().next(), last.next(), knobs::load_bytes(), &mut chunk)?;
         let (at, prev_term) = (view.last().next(), view.last_term());
         let damaged = |reason: String| ReadError::Damaged { index: at, reason };
         if chunk.is_empty() {

@@ -22,13 +22,9 @@ use atoll_base::{LogIndex, NodeId, Time};
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::input::ReadContext;
+use crate::knobs;
 use crate::message::Body;
 use crate::state::{ForwardedBatch, Reader, Round};
-
-/// The maximum number of rounds with readers in flight.
-const ROUNDS_MAX: usize = 2;
-/// The maximum number of waiting reads per core.
-const WAITING_MAX: usize = 1 << 16;
 
 impl RaftCore {
     pub(crate) fn on_reads(&mut self, t: &mut StepContext<'_>, contexts: &[ReadContext]) {
@@ -39,7 +35,8 @@ impl RaftCore {
             return self.read(t, contexts.iter().copied().map(Reader::Local), false);
         }
         let sent: usize = self.forwarded.in_flight.iter().skip(1).map(|a| a.readers.len()).sum();
-        let full = sent + self.forwarded.waiting.len() + contexts.len() > WAITING_MAX;
+        let full =
+            sent + self.forwarded.waiting.len() + contexts.len() > knobs::waiting_reads_max();
         if self.leader.is_none() || !self.has_data() || full {
             let leader = self.leader;
             t.out.reads_failed.extend(contexts.iter().map(|c| (*c, leader)));
@@ -75,7 +72,7 @@ impl RaftCore {
         if self.interim {
             return self.refuse(t, readers, None);
         }
-        if self.reads.waiting.len() + readers.len() > WAITING_MAX {
+        if self.reads.waiting.len() + readers.len() > knobs::waiting_reads_max() {
             atoll_base::cov_mark!("a read was refused because too many wait");
             return self.refuse(t, readers, Some(self.config.id));
         }
@@ -101,7 +98,7 @@ impl RaftCore {
     /// Starts a round for the waiting reads, unless too many are in flight.
     pub(crate) fn start_waiting_reads(&mut self, t: &mut StepContext<'_>) {
         let busy = self.reads.rounds.iter().filter(|r| !r.readers.is_empty()).count();
-        if self.reads.waiting.is_empty() || busy >= ROUNDS_MAX {
+        if self.reads.waiting.is_empty() || busy >= knobs::read_rounds_max() {
             return;
         }
         let readers = std::mem::take(&mut self.reads.waiting);

@@ -11,15 +11,13 @@ use bytes::Bytes;
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
+use crate::knobs;
 use crate::membership::Membership;
 use crate::message::Body;
 use crate::output::ProposalOutcome;
 use crate::progress::{Progress, SendState};
 use crate::quorum::{self, LogLoss};
 use crate::reader::ReadError;
-
-/// See [`Progress::is_replay_limited`].
-const LIMITED_REPLAY_BYTES: usize = 64 << 10;
 
 impl RaftCore {
     pub(crate) fn on_propose(&mut self, t: &mut StepContext<'_>, payloads: Vec<Bytes>) {
@@ -92,7 +90,7 @@ impl RaftCore {
             let is_limited = progress.is_replay_limited
                 && !(progress.is_witness || self.interim)
                 && progress.next < self.log.first_cached().min(self.commit.next());
-            let limit = if is_limited { LIMITED_REPLAY_BYTES } else { usize::MAX };
+            let limit = if is_limited { knobs::limited_replay_bytes() } else { usize::MAX };
             let bytes_max = self.config.append_bytes_max.min(limit);
             match progress.state {
                 SendState::Replicate if is_limited && !progress.window.is_empty() => return,

@@ -8,6 +8,7 @@
 //! Payloads are opaque here; `atoll-state-machine` interprets them.
 
 pub mod exchange;
+pub mod knobs;
 pub mod leaderless;
 pub mod peer;
 pub mod raft_group;

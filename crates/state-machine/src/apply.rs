@@ -14,7 +14,8 @@ use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::intent::IntentTable;
 use crate::keys;
-use crate::kv::{ChangeWriter, ENTRY_BYTES_MAX, KvBatch, Stop, TxnTimes};
+use crate::knobs;
+use crate::kv::{ChangeWriter, KvBatch, Stop, TxnTimes};
 use crate::lock::LockTable;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Overlay;
@@ -60,9 +61,6 @@ pub struct Applied {
     /// Whether an event lacks its previous version, because that value is lost.
     pub has_replaced_lost_value: bool,
 }
-
-/// Commands whose keys are prefetched together.
-const COMMANDS_AT_ONCE: usize = 64;
 
 impl StateMachine {
     /// Starts a batch on `engine`.
@@ -124,7 +122,7 @@ impl ApplyBatch<'_> {
     /// Whether the batch holds so much that further entries should go into another one.
     #[must_use]
     pub fn has_visited_enough(&self) -> bool {
-        self.cost() >= ENTRY_BYTES_MAX / 4
+        self.cost() >= knobs::entry_cost_max() / 4
     }
 
     /// The bytes that the batch has visited, replaced and returned.
@@ -185,11 +183,11 @@ impl ApplyBatch<'_> {
         if let Some((stamp, dispute)) = stamp {
             self.kv.take_stamp(stamp, dispute);
         }
-        let cost_max = self.kv.overlay.cost() + ENTRY_BYTES_MAX;
+        let cost_max = self.kv.overlay.cost() + knobs::entry_cost_max();
         let mut commands = commands.into_iter();
-        while let Some(next) = commands.as_slice().chunks(COMMANDS_AT_ONCE).next() {
+        while let Some(next) = commands.as_slice().chunks(knobs::prefetched_commands()).next() {
             self.kv.prefetch(next);
-            for mut command in commands.by_ref().take(COMMANDS_AT_ONCE) {
+            for mut command in commands.by_ref().take(knobs::prefetched_commands()) {
                 self.kv.caller = command.op.take_user();
                 self.kv.user = with_share(self.kv.caller.as_ref()).cloned();
                 let place = (entry.index, replies.len() - replies_before);
@@ -283,7 +281,8 @@ impl ApplyBatch<'_> {
         {
             let text = format!(
                 "command refused for now: those before it in its log entry have visited over \
-                 {ENTRY_BYTES_MAX} bytes"
+                 {} bytes",
+                knobs::entry_cost_max()
             );
             return Ok(Reply::Failed(Failure::new(Code::Overloaded, text)));
         }

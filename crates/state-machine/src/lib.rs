@@ -36,6 +36,7 @@ mod estimate;
 mod expiry;
 mod intent;
 mod keys;
+pub mod knobs;
 mod kv;
 mod lease;
 mod lease_names;

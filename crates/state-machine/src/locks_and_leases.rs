@@ -14,6 +14,7 @@ use crate::apply::ApplyBatch;
 use crate::effect::Effect;
 use crate::error::{MachineError, damaged};
 use crate::keys::{borrowed, parse_attached_key};
+use crate::knobs;
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
@@ -305,13 +306,12 @@ impl StateMachine {
     /// The smallest tokens with which this shard's locks are held, now or later.
     #[must_use]
     pub fn valid_tokens(&self) -> ValidTokens {
-        const OLDER_BYTES_MAX: usize = 64 << 10;
         let mut holders: Vec<_> = self.locks.oldest_holders().collect();
         holders.sort_unstable_by_key(|(_, token)| *token);
         let mut bytes = 0;
         let count = holders.iter().take_while(|(name, _)| {
             bytes += name.len() + 64;
-            bytes <= OLDER_BYTES_MAX
+            bytes <= knobs::named_holder_bytes_max()
         });
         let (older, others) = holders.split_at(count.count());
         ValidTokens {

@@ -11,8 +11,6 @@ use crate::overlay::Reads;
 
 /// Bytes that the compares and steps of one request may visit. It is part of the rules of format 4.
 pub(crate) const VISITED_BYTES_MAX: u64 = 256 << 20;
-/// A page of a range ends after visiting this much, even if it returns or counts only the keys.
-pub(crate) const PAGE_VISITED_BYTES_MAX: u64 = 32 << 20;
 /// What a pair counts besides its key and its value, since finding it takes time too.
 pub(crate) const PAIR_BYTES: u64 = 512;
 

@@ -9,6 +9,7 @@ use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
 
 use crate::counters::FormatRules;
+use crate::knobs;
 
 /// What a step of a loop in memory costs. It takes about a thirtieth of the time of a row.
 pub(crate) const STEP_BYTES: u64 = 16;
@@ -73,8 +74,6 @@ impl Changes {
 /// Block sizes double from the minimum to the maximum.
 const BLOCK_BYTES_MIN: usize = 1 << 10;
 const BLOCK_BYTES_MAX: usize = 32 << 10;
-/// Larger values get their own allocation.
-const SHARED_BYTES_MAX: usize = 4 << 10;
 
 /// An arena for the short-lived keys and values that a batch encodes.
 #[derive(Default)]
@@ -225,7 +224,7 @@ impl<'e> Overlay<'e> {
     /// Builds a key or value of roughly `about` bytes for [`Overlay::put`], in the batch's arena
     /// unless it is large.
     pub(crate) fn made(&mut self, about: usize, make: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Bytes {
-        if about > SHARED_BYTES_MAX {
+        if about > knobs::shared_value_bytes_max() {
             return Bytes::from(make(Vec::with_capacity(about)));
         }
         self.buffer.clear();

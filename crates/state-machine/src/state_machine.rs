@@ -22,11 +22,12 @@ use crate::error::{MachineError, damaged};
 use crate::expiry::ExpiryIndex;
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
+use crate::knobs;
 use crate::kv::{self, Retention, Segments, Stop};
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
-use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
+use crate::metered::Meter;
 use crate::overlay::{HeadReads, Reads};
 use crate::session::SessionTable;
 use crate::shape::Shape;
@@ -263,7 +264,7 @@ impl StateMachine {
         view: &dyn ReadView,
         query: &RangeQuery,
     ) -> (Result<(RangePage, Expiries), Failure>, u64) {
-        let meter = Meter::new(PAGE_VISITED_BYTES_MAX);
+        let meter = Meter::new(knobs::page_visited_bytes_max());
         (self.read_page(view, &meter, query), meter.bytes())
     }
 

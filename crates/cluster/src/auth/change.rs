@@ -13,15 +13,13 @@ use super::{
     Auth, AuthMode, JETSTREAM_DEFAULT, MODE_KEY, Password, Permission, ROOT, RoleRecord, Secret,
     TOKEN_KEY, UserRecord, role_key, user_key,
 };
+use crate::knobs;
 use crate::plan::validate_name;
 
 const NAME_BYTES_MAX: usize = 128;
 /// The limit of users, and that of roles.
 const RECORDS_MAX: usize = 10_000;
 const PERMISSIONS_MAX: usize = 1000;
-/// Records and bytes after which a large change continues in another transaction.
-const TXN_RECORDS: usize = 64;
-const TXN_BYTES: usize = 256 << 10;
 
 /// A change of users, roles or the mode.
 #[derive(Clone, Debug)]
@@ -62,7 +60,7 @@ impl AuthChange {
     /// # Errors
     /// When the change does not apply to `auth`; the failure is one of the reasons in [`Refusal`].
     pub fn plan(&self, auth: &Auth) -> Result<(TxnOp, usize), Failure> {
-        self.plan_within(auth, TXN_RECORDS)
+        self.plan_within(auth, knobs::auth_records_per_txn())
     }
 
     /// As [`AuthChange::plan`], with up to `records_max` records.
@@ -75,7 +73,7 @@ impl AuthChange {
         let fits = |step: &TxnStep| {
             let is_first = bytes == 0;
             bytes += if let TxnStep::Put(put) = step { put.value.len() } else { 1 };
-            is_first || bytes <= TXN_BYTES
+            is_first || bytes <= knobs::auth_bytes_per_txn()
         };
         let mut then: Vec<_> = steps.into_iter().take(records_max).take_while(fits).collect();
         let remaining = total - then.len();

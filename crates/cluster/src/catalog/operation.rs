@@ -8,9 +8,7 @@ use atoll_base::{Code, Failure, Happened, NodeId, Retry, Role, ShardId};
 use bytes::Bytes;
 
 use super::record::{Kind, number};
-
-/// How many progress reports a record keeps.
-const PROGRESS_MAX: usize = 16;
+use crate::knobs;
 
 /// What an operation achieves.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +90,7 @@ impl Operation {
     pub fn report(&mut self, shard: ShardId, text: impl Into<String>) {
         self.reports = self.reports.saturating_add(1);
         self.progress.push((shard, text.into()));
-        self.progress.drain(..self.progress.len().saturating_sub(PROGRESS_MAX));
+        self.progress.drain(..self.progress.len().saturating_sub(knobs::progress_reports_max()));
     }
 }
 

@@ -7,10 +7,8 @@ use atoll_base::{Direction, Revision};
 use bytes::Bytes;
 
 use super::Catalog;
+use crate::knobs;
 use crate::shared_map::SharedMap;
-
-/// A larger range is read from a replica, which has pages at one revision.
-const PAGE_BYTES_MAX: u64 = 8 << 20;
 
 /// Values and their revisions, by key; `None` in a view that does not keep them.
 #[derive(Clone, Default)]
@@ -87,6 +85,6 @@ impl Catalog {
             page.count += 1;
             page.kvs.push(pair);
         }
-        (bytes <= query.bytes_max.unwrap_or(PAGE_BYTES_MAX)).then_some(page)
+        (bytes <= query.bytes_max.unwrap_or(knobs::catalog_page_bytes_max())).then_some(page)
     }
 }

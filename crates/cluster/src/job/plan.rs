@@ -10,12 +10,10 @@ use bytes::Bytes;
 
 use super::record::{ClaimRecord, DoneRecord, FailRecord, JobId, JobRecord, Phase, Task};
 use super::view::JobState;
+use crate::knobs;
 
 /// The number of the next job.
 pub const NEXT_KEY: &str = "next";
-
-/// The most results that one transaction discards.
-const REDONE_MAX: usize = 60;
 
 /// How an attempt ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -150,7 +148,9 @@ fn redo(
     });
     let mut compares = vec![unchanged(id, job), missing(done_key(id, reader))];
     let mut steps = vec![delete(claim_key(id, reader, claim))];
-    for (task, (_, revision)) in [first].into_iter().chain(neighbours).take(REDONE_MAX) {
+    for (task, (_, revision)) in
+        [first].into_iter().chain(neighbours).take(knobs::discarded_results_per_txn())
+    {
         compares.push(compare(done_key(id, *task), CompareTarget::Mod(*revision)));
         steps.push(delete(done_key(id, *task)));
     }

@@ -17,14 +17,13 @@ use crate::catalog::rebalance::{Limits, Step};
 use crate::catalog::replica_goal::ReplicaGoal;
 use crate::copysets::Copysets;
 use crate::descriptor::{Descriptor, votes};
+use crate::knobs;
 use crate::placement::Rules;
 
 const SPLIT_SIZE_MIN: u64 = 64 << 10;
 const MOVE_RATE_MIN: u64 = 256 << 10;
 const REBALANCE_AFTER_MIN: Duration = Duration::from_millis(100);
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(1);
-/// Records of one kind that one transaction cleans up.
-const BATCH_MAX: usize = 32;
 
 type Planned = Result<Option<TxnOp>, Failure>;
 
@@ -166,7 +165,9 @@ pub fn restore_pin(catalog: &Catalog, shard: ShardId, pin: Pin) -> Planned {
 #[must_use]
 pub fn unpin(catalog: &Catalog) -> Option<TxnOp> {
     let (table, mut txn) = (&catalog.balance().shards, TxnOp::default());
-    for (id, old) in table.iter().filter(|(_, it)| it.pin != Pin::None).take(BATCH_MAX) {
+    for (id, old) in
+        table.iter().filter(|(_, it)| it.pin != Pin::None).take(knobs::balancer_records_per_txn())
+    {
         set(&mut txn, table, id, Some(&ShardPolicy { pin: Pin::None, ..*old }));
     }
     (!txn.then.is_empty()).then_some(txn)
@@ -281,7 +282,10 @@ pub fn set_step(catalog: &Catalog, shard: ShardId, step: Option<Step>, txn: &mut
 /// Plans to delete the records of the last steps of a batch of these shards.
 pub fn delete_steps(catalog: &Catalog, shards: &[ShardId]) -> Option<TxnOp> {
     let mut txn = TxnOp::default();
-    shards.iter().take(BATCH_MAX).for_each(|shard| set_step(catalog, *shard, None, &mut txn));
+    shards
+        .iter()
+        .take(knobs::balancer_records_per_txn())
+        .for_each(|shard| set_step(catalog, *shard, None, &mut txn));
     (!txn.then.is_empty()).then_some(txn)
 }
 
@@ -289,9 +293,11 @@ pub fn delete_steps(catalog: &Catalog, shards: &[ShardId]) -> Option<TxnOp> {
 pub fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<TxnOp> {
     let (table, mut txn) = (&catalog.balance().copysets, TxnOp::default());
     for (id, nodes) in copysets {
-        if txn.then.len() < BATCH_MAX {
+        if txn.then.len() < knobs::balancer_records_per_txn() {
             let changed = nodes.iter().filter(|node| table.get(node.0) != Some(id));
-            changed.take(BATCH_MAX).for_each(|node| set(&mut txn, table, node.0, Some(id)));
+            changed
+                .take(knobs::balancer_records_per_txn())
+                .for_each(|node| set(&mut txn, table, node.0, Some(id)));
         }
     }
     (!txn.then.is_empty()).then_some(txn)
@@ -307,7 +313,9 @@ pub fn finish_move(catalog: &Catalog, shard: ShardId) -> TxnOp {
 /// Plans to delete a batch of records whose node, keyspace or shard no longer exists.
 pub fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
     fn sweep<T: Kind>(txn: &mut TxnOp, table: &Table<T>, exists: impl Fn(u64) -> bool) {
-        for (id, _) in table.iter().filter(|(id, _)| !exists(*id)).take(BATCH_MAX) {
+        for (id, _) in
+            table.iter().filter(|(id, _)| !exists(*id)).take(knobs::balancer_records_per_txn())
+        {
             set(txn, table, id, None);
         }
     }

@@ -13,15 +13,11 @@ use super::txn::{delete, set, unchanged};
 use crate::catalog::balance::Cleaned;
 use crate::catalog::{At, Catalog, RecordKey, ShardRecord};
 use crate::descriptor::Descriptor;
+use crate::knobs;
 
-/// The newest records stay, for the operations and clients that still follow their shards. Nodes
-/// confirm when there are twice as many.
-const KEPT: usize = 64;
 /// This many records of merged shards stay while their keyspace exists: the positions of watches
 /// name them.
 const MERGED_KEPT: usize = 10_000;
-/// Records that one transaction deletes.
-const BATCH_MAX: usize = 1024;
 
 /// The revision that `node` should confirm next, and the shards that were dropped up to it.
 #[must_use]
@@ -29,12 +25,13 @@ pub fn to_confirm(catalog: &Catalog, node: NodeId) -> Option<(Revision, Vec<Desc
     let mut unconfirmed: Vec<_> =
         dropped(catalog).filter(|at| at.revision > confirmed(catalog, node)).collect();
     // Nodes that count at different moments would otherwise wait for each other.
-    let is_due = unconfirmed.len() > KEPT && dropped(catalog).count() > 2 * KEPT;
+    let is_due = unconfirmed.len() > knobs::kept_dropped_shards()
+        && dropped(catalog).count() > 2 * knobs::kept_dropped_shards();
     if !is_due || !catalog.format().has(Feature::DropConfirmations) {
         return None;
     }
     unconfirmed.sort_by_key(|at| at.revision);
-    let through = unconfirmed[unconfirmed.len() - KEPT - 1].revision;
+    let through = unconfirmed[unconfirmed.len() - knobs::kept_dropped_shards() - 1].revision;
     let shards = unconfirmed.iter().take_while(|at| at.revision <= through);
     Some((through, shards.map(|at| at.record.descriptor.clone()).collect()))
 }
@@ -60,7 +57,7 @@ pub fn delete_records(catalog: &Catalog) -> Option<TxnOp> {
     merged.sort_by_key(|at| at.revision);
     merged.truncate(merged.len().saturating_sub(MERGED_KEPT));
     let mut txn = TxnOp::default();
-    for at in others.into_iter().chain(merged).take(BATCH_MAX) {
+    for at in others.into_iter().chain(merged).take(knobs::dropped_shards_per_txn()) {
         let key = RecordKey::Shard(at.record.descriptor.shard);
         txn.compares.push(unchanged(&key, Some(at.revision)));
         txn.then.push(delete(&key));
@@ -98,7 +95,7 @@ mod tests {
             check_change(catalog, &txn, &|_| Ok(true)).unwrap();
             assert!(carry_out(catalog, &txn, &mut present));
         };
-        for _ in 0..=2 * KEPT {
+        for _ in 0..=2 * knobs::kept_dropped_shards() {
             assert_eq!(to_confirm(&catalog, NodeId(1)), None);
             let create = create_keyspace(&catalog, &KeyspaceSpec::new("a")).unwrap().txn;
             commit(&mut catalog, create);
@@ -111,13 +108,13 @@ mod tests {
                 TxnOp { then: vec![delete(&RecordKey::Shard(ShardId(3)))], ..TxnOp::default() };
             assert!(check_change(&catalog, &early, &|_| Ok(true)).is_err());
             let (through, shards) = to_confirm(&catalog, node).unwrap();
-            assert_eq!(shards.len(), KEPT + 1);
+            assert_eq!(shards.len(), knobs::kept_dropped_shards() + 1);
             let txn = confirm(&catalog, node, through).unwrap();
             commit(&mut catalog, txn);
         }
         let txn = delete_records(&catalog).unwrap();
         commit(&mut catalog, txn);
-        assert_eq!(dropped(&catalog).count(), KEPT);
+        assert_eq!(dropped(&catalog).count(), knobs::kept_dropped_shards());
         assert!(catalog.shard(ShardId(3)).is_none() && catalog.has_dropped_shard(ShardId(3)));
     }
 }

@@ -4,6 +4,7 @@
 use atoll_api::{RangePage, RangeQuery, StepTarget, TxnResult};
 
 use super::Part;
+use crate::knobs;
 
 /// One result per step of the whole transaction, from the results of each part.
 pub(super) fn merge(parts: &[Part], results: Vec<Vec<TxnResult>>) -> Vec<TxnResult> {
@@ -39,16 +40,13 @@ pub(super) fn merge(parts: &[Part], results: Vec<Vec<TxnResult>>) -> Vec<TxnResu
     merged
 }
 
-/// Bytes of a joined page, as of one that a shard returns.
-const PAGE_BYTES_MAX: u64 = 4 << 20;
-
 /// Continues a page with that of the next shard, within the query's limits.
 fn extend(page: &mut RangePage, mut next: RangePage, query: &RangeQuery) {
     if page.uncounted.is_some() {
         return;
     }
     if page.more.is_none() {
-        let bytes_max = query.bytes_max.unwrap_or(u64::MAX).min(PAGE_BYTES_MAX);
+        let bytes_max = query.bytes_max.unwrap_or(u64::MAX).min(knobs::joined_page_bytes_max());
         let mut bytes: u64 = page.kvs.iter().map(|kv| kv.cost()).sum();
         page.more = next.more;
         for (taken, kv) in (0..).zip(next.kvs) {

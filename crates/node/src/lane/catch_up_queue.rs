@@ -11,10 +11,10 @@ use atoll_cluster::Catalog;
 
 use crate::catch_ups::{Receiver, Transfer};
 use crate::health::CatchUpLoad;
+use crate::knobs;
 use crate::lane::Lane;
 
-/// A node does bulk work if it sends or receives this many bytes within this time.
-const BULK_BYTES: u64 = 8 << 20;
+/// A node does bulk work if it sends or receives [`knobs::bulk_bytes`] within this time.
 const BULK_WINDOW: Duration = Duration::from_secs(2);
 /// The engine goes on writing them for about this long.
 const BULK_LASTS: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ impl CatchUpQueue {
             self.window = (now, 0);
         }
         self.window.1 += bytes;
-        if self.window.1 >= BULK_BYTES {
+        if self.window.1 >= knobs::bulk_bytes() {
             self.bulk_until = now.after(BULK_LASTS);
         }
     }

@@ -11,11 +11,11 @@ use atoll_base::{ShardId, Time};
 use atoll_state_machine::snapshot::TreeSpan;
 use atoll_storage::{Direction, Engine, EngineError};
 
+use crate::knobs;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::records::{RecordsError, borrowed, spans_by_shard};
 
-/// All lanes wait while a page is read, so pages are small and have pauses between them.
-const PAGE_BYTES: usize = 256 << 10;
+/// All lanes wait while a page is read, so pages have pauses between them.
 const PAGE_PAUSE: Duration = Duration::from_millis(2);
 /// The fixed cost of a pair, so that a page of small pairs is bounded too.
 const PAIR_BYTES: usize = 32;
@@ -140,12 +140,12 @@ impl SearchedReplica {
                     }
                     Err(error) => return Err(error),
                 }
-                if bytes >= PAGE_BYTES {
+                if bytes >= knobs::damage_page_bytes() {
                     break;
                 }
             }
             // The scan may have had its blocks from a cache too.
-            if result.is_ok() && bytes < PAGE_BYTES {
+            if result.is_ok() && bytes < knobs::damage_page_bytes() {
                 engine.verify_blocks(tree, range)?;
                 self.unread.pop();
                 continue;

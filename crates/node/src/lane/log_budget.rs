@@ -2,10 +2,8 @@
 
 use atoll_base::{LogIndex, ShardId};
 
+use crate::knobs;
 use crate::lane::Lane;
-
-/// The budget ends early at this many entries. Each costs about 80 bytes of memory.
-const HELD_ENTRIES_MAX: u64 = 1 << 20;
 
 impl Lane {
     /// Requests a persist, after which the logs that pin a segment are compacted.
@@ -62,6 +60,9 @@ impl Lane {
             Some(held.saturating_sub(usual))
         });
         let holds = self.replicas.values().flat_map(|it| it.log_holds.values());
-        holds.map(|it| it.segments()).max().filter(|_| entries.sum::<u64>() > HELD_ENTRIES_MAX)
+        holds
+            .map(|it| it.segments())
+            .max()
+            .filter(|_| entries.sum::<u64>() > knobs::held_entries_max())
     }
 }

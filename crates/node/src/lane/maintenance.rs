@@ -13,6 +13,7 @@ use atoll_cluster::ResponseBody;
 use atoll_state_machine::{ARCHIVE_SWEEP_INTERVAL, StateMachine};
 
 use super::state::AfterPersist;
+use crate::knobs;
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::strict::replica::{Replica, ReplicaState};
@@ -21,9 +22,6 @@ use crate::turn::TurnContext;
 
 /// Sessions expire when unused for this long, by log timestamps.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// How often a leader with few clients proposes to expire sessions. It is an odd multiple of
-/// [`ARCHIVE_SWEEP_INTERVAL`], so that all parts of an archive have their turn.
-const SESSION_SWEEP: Duration = Duration::from_secs(295);
 
 impl Lane {
     pub(crate) fn run_lane_maintenance(&mut self, output: &mut Output) {
@@ -105,7 +103,7 @@ impl Lane {
             return;
         }
         self.maintenance.archives_at = now;
-        let are_all_due = now.since(self.maintenance.sessions_at) >= SESSION_SWEEP;
+        let are_all_due = now.since(self.maintenance.sessions_at) >= knobs::session_sweep();
         if are_all_due {
             self.maintenance.sessions_at = now;
             self.maintenance.sessions_time = Some(self.turn.expiry_time());

@@ -12,6 +12,7 @@ use atoll_state_machine::stream::PendingWork;
 use atoll_storage::Engine;
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::strict::replica::Replica;
 
 /// The least time between two looks.
@@ -20,12 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const STALL_MAX: Duration = Duration::from_secs(15 * 60);
 /// How long a dead letter or a skipped occurrence is a problem.
 const RECENT_MS: u64 = 3_600_000;
-/// The consumers with work that are followed in one shard, about.
-const CONSUMERS_MAX: usize = 2000;
 /// The problems that one shard reports.
 const PROBLEMS_MAX: usize = 32;
-/// What one look reads of delayed messages, about. Each search may use half of what is left.
-const SEARCHED_BYTES_MAX: u64 = 8 << 20;
 
 /// A shard, a stream and a consumer.
 type ConsumerId = (ShardId, Bytes, Bytes);
@@ -89,7 +86,8 @@ impl QueueMonitor {
     ) {
         let Some(machine) = replica.state_machine() else { return };
         let shard = replica.shard();
-        let pending_max = self.pending.len() + self.searches.len() + CONSUMERS_MAX;
+        let pending_max =
+            self.pending.len() + self.searches.len() + knobs::monitored_consumers_max();
         let problems_max = self.problems.len() + PROBLEMS_MAX;
         let is_recent = |at: Timestamp| wall.0.abs_diff(at.0) < RECENT_MS;
         for stream in machine.stream_names() {
@@ -110,7 +108,8 @@ impl QueueMonitor {
                     if let Some(first) = work.unopened_from.take() {
                         let id = (shard, stream.clone(), work.consumer.clone());
                         let from = before.searches.get(&id).map_or(first, |it| first.max(*it));
-                        let bytes_max = SEARCHED_BYTES_MAX.saturating_sub(self.searched_bytes) / 2;
+                        let bytes_max =
+                            knobs::monitor_bytes_max().saturating_sub(self.searched_bytes) / 2;
                         let search = machine.find_due(engine, stream, from, wall, bytes_max);
                         self.searched_bytes += search.bytes;
                         self.searches.insert(id, search.resume);

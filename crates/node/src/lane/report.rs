@@ -5,8 +5,9 @@ use atoll_cluster::report::{LaneReport, ReplicaReport, WAITING_FOR_ANOTHER_SNAPS
 use atoll_cluster::usage::LaneUsage;
 use atoll_state_machine::StateMachine;
 
+use crate::knobs;
 use crate::lane::Lane;
-use crate::meter::{COUNT_BYTES, COUNT_BYTES_MAX, COUNT_PAUSE, COUNT_PER_WRITTEN};
+use crate::meter::{COUNT_BYTES_MAX, COUNT_PAUSE, COUNT_PER_WRITTEN};
 use crate::pending_request::PendingRequest;
 use crate::strict::history_limits::HistoryPolicy;
 use crate::strict::replica::{Replica, ReplicaState};
@@ -89,7 +90,7 @@ impl Lane {
         self.reporting.count_at = self.turn.now.after(COUNT_PAUSE);
         let written = std::mem::take(&mut self.reporting.written_bytes);
         let (mut spent, budget) =
-            (0, (COUNT_PER_WRITTEN * written).clamp(COUNT_BYTES, COUNT_BYTES_MAX));
+            (0, (COUNT_PER_WRITTEN * written).clamp(knobs::count_bytes(), COUNT_BYTES_MAX));
         // The oldest shard is first, so that the children of splits don't keep it waiting.
         while let Some(shard) = self.reporting.uncounted.first().filter(|_| spent < budget) {
             let replica = self.replicas.get_mut(shard).filter(|it| it.size().is_none());
@@ -98,7 +99,9 @@ impl Lane {
                 None => drop(self.reporting.uncounted.remove(0)),
             }
         }
-        while let Some(&shard) = self.reporting.unmeasured.last().filter(|_| spent < COUNT_BYTES) {
+        while let Some(&shard) =
+            self.reporting.unmeasured.last().filter(|_| spent < knobs::count_bytes())
+        {
             let cost = match self.replicas.get_mut(&shard).and_then(Replica::counted) {
                 Some((count, state)) => count.count_history(state, self.turn.engine.as_ref()),
                 None => self.leaderless.count_page(shard, &self.turn),

@@ -23,13 +23,11 @@ use atoll_storage::WriteBatch;
 
 use super::merge::MERGED;
 use super::state::{PendingRetirement, Retiring};
+use crate::knobs;
 use crate::lane::Lane;
 use crate::pending_request::{PendingRequest, check_removed};
 use crate::records::{self, Held, RecordsError, erase_shard_records};
 use crate::strict::snapshot::staged as staged_snapshot;
-
-/// Deletion batches per turn, of about a thousand keys each.
-const CLEAR_STEPS_PER_TURN: usize = 4;
 
 impl Lane {
     /// Deletes this node's replica of `shard`, if that is safe.
@@ -252,7 +250,7 @@ fn clear_some(
     retiring: &mut Retiring,
     engine: &dyn atoll_storage::Engine,
 ) -> Result<bool, String> {
-    for _ in 0..CLEAR_STEPS_PER_TURN {
+    for _ in 0..knobs::clear_steps_per_turn() {
         let Some(writer) = &mut retiring.writer else { return Ok(true) };
         match writer.clear(engine).map_err(|e| e.to_string())? {
             Some(batch) => engine.write(batch).map_err(|e| e.to_string())?,

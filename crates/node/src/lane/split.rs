@@ -30,6 +30,7 @@ use atoll_state_machine::{AppliedSplit, MachineError, StateMachine};
 use atoll_storage::WriteBatch;
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::lane::Lane;
 use crate::records::{self, Held, RecordsError};
 use crate::strict::members::desired_members;
@@ -39,8 +40,6 @@ use crate::turn::TurnContext;
 
 /// The interval between a child's first campaigns. Other members may create their replicas later.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(20);
-/// Campaigns before the child falls back to the normal election timeout.
-const CAMPAIGNS_MAX: u32 = 20;
 
 impl Replica {
     /// The split that the descriptor requires.
@@ -97,7 +96,8 @@ impl Replica {
         self.persisted = if injected_bug!(SplitUnpersisted) { CHILD_START } else { LogIndex::ZERO };
         let me = turn.config.node;
         if self.group.core().membership().priority(me) > 0 {
-            self.first_campaigns = Some(FirstCampaigns { next_at: turn.now, left: CAMPAIGNS_MAX });
+            self.first_campaigns =
+                Some(FirstCampaigns { next_at: turn.now, left: knobs::split_campaigns_max() });
             self.campaign_first(turn);
         }
     }

@@ -10,6 +10,7 @@ use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_state_machine::SnapshotWriter;
 
 use super::queue_monitor::QueueMonitor;
+use crate::knobs;
 use crate::offload::TaskState;
 use crate::pending_request::PendingRequest;
 
@@ -77,9 +78,6 @@ impl KeyspaceDrops {
 
 /// The engine is persisted early when it has been nearly idle for this long.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The minimum of unpersisted bytes for an early persist, which frees memory and speeds up reads
-/// and restarts. Fewer bytes are not worth new tables.
-const PAUSE_BYTES: u64 = 1 << 20;
 /// The idle timer restarts when the unpersisted bytes grow by one part in this many, so a few
 /// writes after a burst don't keep the burst in memory. A steady load looks idle only after twelve
 /// seconds, which is beyond the default interval.
@@ -174,7 +172,7 @@ impl LaneMaintenance {
     /// The deadline for the next persist.
     pub(crate) fn due_at(&self) -> Time {
         let due = self.requested_at.after(self.interval);
-        match self.applied_bytes >= PAUSE_BYTES {
+        match self.applied_bytes >= knobs::early_persist_bytes() {
             true => due.min(self.grown_at.after(PAUSE)),
             false => due,
         }

@@ -11,8 +11,7 @@ use atoll_api::BatchReader;
 use atoll_base::LogIndex;
 use atoll_storage::{RecoveredShard, ShardLog, StoredLogLoss};
 
-/// How much of the log is read at once.
-const READ_BYTES: usize = 4 << 20;
+use crate::knobs;
 
 /// Clears the record of lost entries if such an entry has caused it. The state and the log of the
 /// replica must be intact.
@@ -29,7 +28,8 @@ pub(super) fn clear_false_loss(recovered: &mut RecoveredShard, applied: LogIndex
 fn find_entry(log: &ShardLog, mut from: LogIndex) -> Option<LogIndex> {
     while from <= log.last_index() {
         let mut entries = Vec::new();
-        log.entries(from, log.last_index().next(), READ_BYTES, &mut entries).ok()?;
+        log.entries(from, log.last_index().next(), knobs::stopped_log_read_bytes(), &mut entries)
+            .ok()?;
         if let Some(entry) = entries.iter().find(|it| BatchReader::stopped_older_builds(it)) {
             return Some(entry.index);
         }

@@ -12,12 +12,10 @@ use atoll_storage::engine::{DamagedValue, KEY_BYTES_MAX};
 use atoll_storage::{EngineError, Tree, WriteBatch};
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::records::damage_by_shard;
-
-/// One round of requests ends with the value that passes this size.
-const ROUND_BYTES: usize = 1 << 20;
 
 impl Lane {
     /// Asks the other members that hold data for the first of these values.
@@ -41,7 +39,7 @@ impl Lane {
                 );
             }
             bytes += value.head.value_len;
-            if bytes >= ROUND_BYTES {
+            if bytes >= knobs::repair_round_bytes() {
                 break;
             }
         }

@@ -11,12 +11,11 @@ use atoll_state_machine::{MachineError, OnDamage, UpdatePlace, VersionStore};
 
 use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
+use crate::knobs;
 use crate::meter::Meter;
 use crate::rebuild_source::READ_RETRY_PAUSE;
 use crate::turn::TurnContext;
 
-/// The log retains this multiple of `log_keep_entries` for a lagging replica.
-const KEEP_FACTOR: u64 = 16;
 /// How long entries that a replica lacks may pin the oldest log segment.
 const PINNED_MAX: Duration = Duration::from_secs(30);
 
@@ -220,7 +219,11 @@ impl Running {
         persisted: LogIndex,
         turn: &mut TurnContext,
     ) -> Option<LogIndex> {
-        let keep = turn.config.maintenance.log_keep_entries.saturating_mul(KEEP_FACTOR);
+        let keep = turn
+            .config
+            .maintenance
+            .log_keep_entries
+            .saturating_mul(knobs::leaderless_keep_factor());
         let mut expired = LogIndex(persisted.0.saturating_sub(keep));
         if let Some((_, index)) = self.pinned.take_if(|(at, _)| turn.now.since(*at) >= PINNED_MAX) {
             expired = expired.max(index);

@@ -18,12 +18,11 @@ use super::LeaderlessReplicas;
 use super::open::{Phase, store_of};
 use super::replica::Replica;
 use super::running::Running;
+use crate::knobs;
 use crate::records::shard_span;
 use crate::scrubs::ReplicaHash;
 use crate::turn::TurnContext;
 
-/// Reads of the log, of about a mebibyte each, by which a view may be behind the others.
-const LOG_READS_MAX: usize = 16;
 /// A replica serves again if the other voters don't have its updates after this long.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -60,7 +59,7 @@ impl LeaderlessReplicas {
         let (mut store, view) = hash.base.take()?;
         let (mut index, mut read) = (store.state().applied, hash.at.updates.clone());
         let (mut batch, has) = (store.begin_on(view), &mut hash.at.updates);
-        for _ in 0..LOG_READS_MAX {
+        for _ in 0..knobs::scrub_log_reads_max() {
             for payload in log.missing_from(&read).ok()?.0 {
                 let Update { origin, number, before, body } = Update::decode(payload).ok()?;
                 read.advance(origin, number);

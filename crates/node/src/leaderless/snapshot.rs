@@ -22,6 +22,7 @@ use super::running::{Running, retry_time};
 use super::state::{Fetch, Incoming, Outgoing, RowBytes, random};
 use crate::chunk_window::{EarlyChunks, PULL_INTERVAL, SendWindow, WindowChunk};
 use crate::error_text::text_of;
+use crate::knobs;
 use crate::log_hold::{LogHold, silence_max};
 use crate::turn::TurnContext;
 
@@ -29,8 +30,6 @@ use crate::turn::TurnContext;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the receiver's timeout doubles, since the link may only be slow.
 const DOUBLINGS_MAX: u32 = 4;
-/// The chunks that a merge writes between two pauses, while the engine has a backlog.
-const CHUNKS_PER_PAUSE: usize = 4;
 
 impl Running {
     pub(super) fn on_pull(
@@ -182,7 +181,11 @@ impl Running {
                 Incoming::Merging
             }
             Incoming::Merging => {
-                let chunks = if self.snapshots.write_at > now { CHUNKS_PER_PAUSE } else { 1 };
+                let chunks = if self.snapshots.write_at > now {
+                    knobs::merged_chunks_per_pause()
+                } else {
+                    1
+                };
                 let (view, bytes_max) =
                     (turn.engine.view(), chunks * turn.config.limits.snapshot_chunk_bytes);
                 match self.store.merge_some(view.as_ref(), bytes_max, &mut turn.applied) {

@@ -11,8 +11,9 @@ use atoll_storage::engine::{Gaps, is_placeholder};
 use atoll_storage::{Direction, Tree, WriteBatch};
 use bytes::Bytes;
 
-use super::{BATCH_BYTES, Cause, NodeData, OfflineCluster, Stored};
+use super::{Cause, NodeData, OfflineCluster, Stored};
 use crate::error_text::text_of;
+use crate::knobs;
 
 impl OfflineCluster {
     /// Adds what only damaged leaderless replicas have. Call it once, after all nodes were added.
@@ -215,7 +216,12 @@ impl Stored<VersionStore> {
     ) -> Result<(), Cause> {
         let mut cursor = Some(Bytes::new());
         while let Some(after) = cursor {
-            let chunk = source.state.chunk(&*source.engine.view(), area, &after, BATCH_BYTES)?;
+            let chunk = source.state.chunk(
+                &*source.engine.view(),
+                area,
+                &after,
+                knobs::offline_batch_bytes(),
+            )?;
             let mut batch = WriteBatch::new();
             cursor = chunk.cursor();
             fill(chunk, &mut batch);
@@ -227,7 +233,11 @@ impl Stored<VersionStore> {
     fn finish_merge(&mut self) -> Result<(), Cause> {
         while self.state.state().merge.is_some() {
             let mut batch = WriteBatch::new();
-            self.state.merge_some(&*self.engine.view(), BATCH_BYTES, &mut batch)?;
+            self.state.merge_some(
+                &*self.engine.view(),
+                knobs::offline_batch_bytes(),
+                &mut batch,
+            )?;
             self.engine.write(batch)?;
         }
         Ok(())

@@ -21,10 +21,8 @@ use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_state_machine::{StateMachine, VersionStore};
 use atoll_storage::{Engine, Recovered, ShardLog};
 
+use crate::knobs;
 use crate::records::{self, RecordsError};
-
-/// Bytes of entries or rows in one engine batch.
-const BATCH_BYTES: usize = 4 << 20;
 
 /// Why one replica can't be read further.
 type Cause = Box<dyn std::error::Error>;
@@ -145,7 +143,12 @@ impl NodeData {
                 )
                 .into());
             }
-            log.entries(applied.next(), log.last_index().next(), BATCH_BYTES, &mut entries)?;
+            log.entries(
+                applied.next(),
+                log.last_index().next(),
+                knobs::offline_batch_bytes(),
+                &mut entries,
+            )?;
         }
         match self.log.shards.get(&shard).map_or(&self.log.unexplained, |it| &it.damaged) {
             Some(damage) if entries.is_empty() => Err(damage.as_str().into()),

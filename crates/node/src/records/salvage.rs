@@ -22,11 +22,9 @@ use super::{
     Held, INITIAL_EPOCH, PREFIX, RecordsCopy, RecordsError, all_held, descriptor, held, initial,
     membership,
 };
+use crate::knobs;
 
-const BATCH_BYTES: u64 = 1 << 20;
 const READ_ATTEMPTS: u32 = 3;
-/// Bytes that are copied between two checkpoints, at least.
-const CHECKPOINT_BYTES: u64 = 8 << 20;
 
 /// Receives the shards that are durable in the new engine, the keys that the old one must keep, and
 /// the keys that it has ceased to need since the last call.
@@ -100,7 +98,7 @@ pub fn salvage(
         clear(new, vec![shard_span(Tree::Meta, replica.shard)])?;
         bytes += copy(replica.reader(old)?, new)?;
         copied.insert(replica.shard);
-        if bytes >= CHECKPOINT_BYTES {
+        if bytes >= knobs::salvage_checkpoint_bytes() {
             new.persist()?;
             checkpoint(&copied)?;
             bytes = 0;
@@ -231,7 +229,7 @@ fn copy(mut reader: SpanReader, new: &dyn Engine) -> Result<u64, EngineError> {
     let mut bytes = 0;
     while !reader.is_done() {
         let mut batch = WriteBatch::new();
-        reader.read(BATCH_BYTES, |tree, key, value| {
+        reader.read(knobs::salvage_batch_bytes(), |tree, key, value| {
             bytes += (key.len() + value.len()) as u64;
             batch.put(tree, key.clone(), value);
         })?;
@@ -244,7 +242,9 @@ fn clear(engine: &dyn Engine, spans: Vec<TreeSpan>) -> Result<(), EngineError> {
     let mut reader = SpanReader::new(engine.view(), spans);
     while !reader.is_done() {
         let mut batch = WriteBatch::new();
-        reader.read(BATCH_BYTES, |tree, key, _| _ = batch.delete(tree, key.clone()))?;
+        reader.read(knobs::salvage_batch_bytes(), |tree, key, _| {
+            _ = batch.delete(tree, key.clone())
+        })?;
         engine.write(batch)?;
     }
     Ok(())

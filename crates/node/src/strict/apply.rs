@@ -15,12 +15,11 @@ use super::state::is_blank;
 use super::writes::hold_replies;
 use crate::error_text::text_of;
 use crate::flow_control::POLL_INTERVAL;
+use crate::knobs;
 use crate::offload::{Outcome, TaskState};
 use crate::records;
 use crate::turn::TurnContext;
 
-/// What a replica may write while the engine's write buffer is full.
-const WRITTEN_WHILE_FULL_MAX: usize = 256 << 10;
 /// Its last batch counts too, if that was at most this long before the buffer became full.
 const LATELY: Duration = Duration::from_secs(1);
 
@@ -61,14 +60,14 @@ impl Replica {
         if full_since.is_none_or(|since| since > self.written_at.after(LATELY)) {
             self.written_lately = 0;
         }
-        if self.written_lately >= WRITTEN_WHILE_FULL_MAX {
+        if self.written_lately >= knobs::written_while_full_max() {
             atoll_base::cov_mark!("a replica waited for space in the write buffer");
             (self.apply_at, self.paused_through) =
                 (Some(turn.now.after(POLL_INTERVAL)), self.commit);
             return false;
         }
         if full_since.is_some() {
-            budget = budget.min(WRITTEN_WHILE_FULL_MAX);
+            budget = budget.min(knobs::written_while_full_max());
         }
         let mut entries = Vec::new();
         if let Err(e) = self.group.committed(self.applied.next(), self.commit, budget, &mut entries)

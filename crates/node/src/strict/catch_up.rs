@@ -14,6 +14,7 @@ use atoll_replica::{DiskState, PeerBody, PeerMessage};
 
 use super::replica::Replica;
 use crate::catch_ups::Lag;
+use crate::knobs;
 use crate::log_hold::{IDLE_MAX, LogHold};
 use crate::turn::TurnContext;
 
@@ -21,8 +22,6 @@ use crate::turn::TurnContext;
 const SILENT_TIMEOUTS: u32 = 2;
 /// When a node returns, its leader says within so many what it needs.
 const RETURN_TIMEOUTS: u32 = 10;
-/// A follower takes no more old entries while it has this many bytes to apply.
-const UNAPPLIED_BYTES_MAX: u64 = 64 << 20;
 
 /// Whether a follower can't do with the log.
 pub(super) fn needs_snapshot(follower: &Progress) -> bool {
@@ -306,7 +305,7 @@ impl Replica {
         let unapplied = committed.saturating_sub(self.group.bytes_through(self.applied));
         let applies = self.state_machine().is_some() && self.read_retry_at.is_none();
         // Each pause wastes the appends in flight, so pauses are long and few.
-        let limit = UNAPPLIED_BYTES_MAX / if self.lagging.defers_replay { 4 } else { 1 };
+        let limit = knobs::unapplied_bytes_max() / if self.lagging.defers_replay { 4 } else { 1 };
         self.lagging.defers_replay = applies && unapplied > limit;
         self.lagging.defers_replay
     }

@@ -15,11 +15,10 @@ use atoll_state_machine::{StateMachine, StreamEffect};
 use bytes::Bytes;
 
 use super::schedules::read_controls;
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::{ITEM_BYTES, ROW_BYTES, TurnContext};
 
-/// Soft limit on the message bytes in one response.
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 /// What the search for the next times of a schedule counts against the reads of a turn.
 const SCHEDULE_BYTES: u64 = 16 << 10;
 
@@ -305,14 +304,14 @@ fn read(
                 }
                 ReadFrom::End => state_machine.next_offset(stream)?,
             };
-            let limits = (query.limit, RESPONSE_BYTES_MAX);
+            let limits = (query.limit, knobs::message_response_bytes_max());
             let page = state_machine.messages(engine, (stream, query.birth), from, limits)?;
             let last = page.messages.last().map(|message| message.offset + 1);
             let resume = last.unwrap_or(from.max(page.first));
             StreamQueryResponse::Messages { page, resume }
         }
         StreamQuery::Deliveries { stream, consumer, worker, after } => {
-            let limits = (*after, RESPONSE_BYTES_MAX);
+            let limits = (*after, knobs::message_response_bytes_max());
             let deliveries =
                 state_machine.deliveries(engine, (stream, consumer), *worker, limits)?;
             StreamQueryResponse::Deliveries(deliveries)

@@ -30,11 +30,9 @@ use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, Sen
 use super::member_probe::{Evidence, Verdict, WAITING_FOR_IN_SYNC, silent_after};
 use super::replica::{Replica, not_leader};
 use super::state::Probe;
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
-
-/// A follower that is at most this many entries behind has caught up.
-const CATCH_UP_ENTRIES: u64 = 1000;
 
 const WAITING_FOR_PROBE: &str = "the new members to acknowledge an entry";
 
@@ -377,7 +375,8 @@ fn lagging(evidence: &Evidence<'_>, desired: &Membership) -> Option<String> {
         // A replica that lost entries may have lost its vote too, and does not vote until it has
         // recovered. If it were promoted and then crashed, the group might never elect a leader.
         let is_whole = p.recovery_target.is_none();
-        let is_near = p.state == SendState::Replicate && last.0 - p.matched.0 <= CATCH_UP_ENTRIES;
+        let is_near =
+            p.state == SendState::Replicate && last.0 - p.matched.0 <= knobs::caught_up_entries();
         let state = match p.state {
             SendState::Snapshot => "is getting a snapshot, and has",
             _ if !is_whole => "is being rebuilt after damage, and has",

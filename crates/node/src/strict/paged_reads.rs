@@ -17,13 +17,12 @@ use atoll_state_machine::StateMachine;
 use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
 /// How long a reader may take to ask for the next page.
 const NEXT_PAGE_WITHIN: Duration = Duration::from_secs(10);
-/// Beyond this number, the user with the most reads loses one.
-const READS_MAX: usize = 64;
 
 struct PagedRead {
     origin: CallerId,
@@ -65,7 +64,7 @@ impl PagedReads {
         if let Ok((page, _)) = &found
             && let Some(next) = continuation(query, page)
         {
-            if self.0.len() == READS_MAX {
+            if self.0.len() == knobs::paged_reads_max() {
                 self.forget_one();
             }
             let (next, until) = (Bytes::copy_from_slice(next), turn.now.after(NEXT_PAGE_WITHIN));

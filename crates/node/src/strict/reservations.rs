@@ -7,11 +7,9 @@ use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::ResponseBody;
 use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority};
 
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
-
-/// Reservations of one shard. Beyond it the youngest is dropped, so the oldest always gets its turn.
-const RESERVATIONS_MAX: usize = 64;
 
 /// The reservations of one shard, the oldest first.
 #[derive(Default)]
@@ -42,7 +40,8 @@ impl Reservations {
             let until = caller.deadline.min(turn.now.after(RESERVED_FOR));
             self.0.insert(seniority, Held { keys, attempt, waiter: Some(caller), until })
         };
-        let dropped = (self.0.len() > RESERVATIONS_MAX).then(|| self.0.pop_last()).flatten();
+        let dropped =
+            (self.0.len() > knobs::reservations_max()).then(|| self.0.pop_last()).flatten();
         for held in replaced.into_iter().chain(dropped.map(|(_, held)| held)) {
             held.refuse(turn);
         }

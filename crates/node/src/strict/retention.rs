@@ -9,18 +9,11 @@ use atoll_state_machine::{OwnWork, StateMachine};
 
 use super::history_limits::HistoryPolicy;
 use super::replica::{Replica, ReplicaState};
+use crate::knobs;
 use crate::turn::{TurnContext, wake_for};
 
-/// Empty entries proposed at once to collect compacted history; each collects a fixed amount.
-const COLLECTING_ENTRIES: usize = 16;
 /// How soon a leader looks again at history that is too old but could not be compacted.
 const AGE_PAUSE: Duration = Duration::from_millis(250);
-/// A compaction of all history leaves at most this much of the values that the last revision replaced.
-const LAST_CHANGE_BYTES_MAX: usize = 1 << 20;
-/// Fewer fencing marks are not swept.
-const MARKS_MIN: u64 = 4096;
-/// How often marks are swept while their number hardly grows.
-const MARKS_PAUSE: Duration = Duration::from_secs(60);
 
 impl Replica {
     /// Called after each turn's apply.
@@ -138,7 +131,7 @@ impl Replica {
             && turn.format.has(Feature::CompactionOfLastChange)
             && self.timers.history.limit(revision.next(), turn.now) > revision
             && state_machine
-                .has_large_last_change(&*turn.engine.view(), LAST_CHANGE_BYTES_MAX)
+                .has_large_last_change(&*turn.engine.view(), knobs::last_change_bytes_max())
                 .unwrap_or(false)
     }
 
@@ -151,7 +144,7 @@ impl Replica {
         {
             let empty = BatchWriter::new(turn.wall).finish();
             // A rejected proposal is repeated in a later turn.
-            let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
+            let _ = self.propose(vec![empty; knobs::collecting_entries()], turn);
         }
     }
 
@@ -160,12 +153,14 @@ impl Replica {
         let (count, shard) = (self.state_machine()?.mark_count(), self.shard());
         let state = &mut self.retention;
         state.fewest_marks = state.fewest_marks.min(count);
-        if count < MARKS_MIN || !turn.format.has(Feature::MarkSweeps) {
+        if count < knobs::swept_marks_min() || !turn.format.has(Feature::MarkSweeps) {
             return None;
         }
-        let has_grown = count >= state.fewest_marks + MARKS_MIN.max(state.fewest_marks / 4);
+        let has_grown =
+            count >= state.fewest_marks + knobs::swept_marks_min().max(state.fewest_marks / 4);
         if has_grown || state.sweep_marks_at <= turn.now {
-            (state.fewest_marks, state.sweep_marks_at) = (count, turn.now.after(MARKS_PAUSE));
+            (state.fewest_marks, state.sweep_marks_at) =
+                (count, turn.now.after(knobs::mark_sweep_pause()));
             turn.marks_to_sweep.push(shard);
         }
         Some(state.sweep_marks_at)

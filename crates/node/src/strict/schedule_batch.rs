@@ -9,11 +9,10 @@ use atoll_storage::ReadView;
 use bytes::Bytes;
 
 use super::schedules::waits_for_clocks;
-use crate::calendar::{Calendar, MISSED_MAX, Plan};
+use crate::calendar::{Calendar, Plan};
+use crate::knobs;
 use crate::turn::TurnContext;
 
-/// The work of one turn, about. A missed occurrence that it looks at counts 1.
-pub(super) const WORK_PER_TURN: usize = 2 * MISSED_MAX;
 /// What a step counts, so an entry has at most 250.
 const WORK_PER_STEP: usize = 8;
 /// So many bytes of a message count 1, so an entry appends about 1 MiB at most.
@@ -45,7 +44,7 @@ impl BatchPlanner<'_> {
         // Rounding down would lose most of the time if batches are quick.
         let waited_ms = waited.as_micros().div_ceil(1000) as u64;
         let queued_ms = self.index.queued_ms.saturating_add(waited_ms).min(QUEUED_MS_MAX);
-        let limit = WORK_PER_TURN.saturating_sub(*work).div_ceil(WORK_PER_STEP);
+        let limit = knobs::schedule_work_per_turn().saturating_sub(*work).div_ceil(WORK_PER_STEP);
         let names = self.state_machine.due_schedules(self.view, self.stream, now, limit).ok()?;
         let mut steps = Vec::new();
         let mut used = *work;
@@ -57,7 +56,7 @@ impl BatchPlanner<'_> {
             state.schedule.grace_ms = state.schedule.grace_ms.saturating_add(queued_ms);
             let Some(step) = self.step(name, &state, &mut used) else { break };
             steps.push(step);
-            if used >= WORK_PER_TURN {
+            if used >= knobs::schedule_work_per_turn() {
                 break;
             }
         }

@@ -10,6 +10,7 @@ use atoll_base::{
 };
 use atoll_state_machine::StateMachine;
 
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
@@ -160,8 +161,6 @@ pub(crate) struct FirstCampaigns {
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
 /// How often a leader scans its intents and decisions.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of transactions reported per scan.
-const REPORTED_MAX: usize = 256;
 
 /// The transactions that a leader has seen unfinished.
 #[derive(Default)]
@@ -194,7 +193,8 @@ impl Unfinished {
         for found in state_machine.unsettled() {
             let mut since = known.get(&found.txn).copied().unwrap_or(now);
             let txn = found.txn;
-            if now.since(since) >= ABANDONED_AFTER && abandoned.len() < REPORTED_MAX {
+            if now.since(since) >= ABANDONED_AFTER && abandoned.len() < knobs::abandoned_per_scan()
+            {
                 since = now;
                 abandoned.push(found);
             }

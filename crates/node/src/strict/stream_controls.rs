@@ -12,10 +12,11 @@ use atoll_base::{Time, Timestamp};
 use atoll_state_machine::{OwnWork, StateMachine};
 
 use super::replica::Replica;
-use super::schedule_batch::{BatchPlanner, WORK_PER_TURN};
+use super::schedule_batch::BatchPlanner;
 use super::schedules::{check_room, waits_for_clocks};
 use super::timers::{Due, RETRY_AFTER};
 use crate::calendar::{Calendar, Plan};
+use crate::knobs;
 use crate::turn::{TurnContext, wake_after, wake_for};
 
 /// How often a schedule that can't publish is checked.
@@ -58,7 +59,7 @@ impl Replica {
                     Some(at) => Next::LookAgain(wake_after(at.0 - time.0, turn)),
                     None => Next::Stop,
                 },
-                ControlKind::Schedule if work > WORK_PER_TURN => {
+                ControlKind::Schedule if work > knobs::schedule_work_per_turn() => {
                     Next::LookAgain(now.after(Duration::from_millis(1)))
                 }
                 ControlKind::Schedule => self.next_of_schedule(id, state_machine, turn, &mut work),
@@ -128,12 +129,13 @@ impl Replica {
     /// Adds the batches of the first streams in the queue, as many as one turn may plan.
     fn add_schedule_batches(&mut self, commands: &mut Vec<(Due, Op)>, turn: &TurnContext) {
         let mut work = 0;
-        while work < WORK_PER_TURN
+        while work < knobs::schedule_work_per_turn()
             && let Some((stream, since)) = self.timers.waiting_schedules.dequeue()
         {
             let id = ControlId::of_index(&stream);
             let next = self.next_batch(&id, turn.now.since(since), turn, &mut work);
-            let has_more = work >= WORK_PER_TURN && matches!(next, Next::Propose(_));
+            let has_more =
+                work >= knobs::schedule_work_per_turn() && matches!(next, Next::Propose(_));
             let command = self.carry_out_control(&id, next, turn);
             let waiting = &mut self.timers.waiting_schedules;
             if command.is_some() {

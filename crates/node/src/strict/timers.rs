@@ -36,23 +36,14 @@ use super::deliveries::Deliveries;
 use super::history::HistoryHolds;
 use super::lock_waiters::LockWaiters;
 use super::schedules::WaitingSchedules;
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::{CLOCK_POLL, TurnContext};
 
-/// Expiries in one entry.
-const EXPIRIES_PER_ENTRY: usize = 256;
-/// Soft limit on the keys attached to the leases that one entry expires.
-const KEYS_PER_ENTRY: u64 = 100_000;
-/// Likewise on their bytes.
-const BYTES_PER_ENTRY: u64 = 64 << 20;
 /// The delay before a rejected proposal is retried.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The minimum interval between entries that trigger stream retention.
 const CLEANING_PAUSE_MS: u64 = 1000;
-/// Leases in one page of a list, at most.
-const LEASES_PER_PAGE: usize = 10_000;
-/// Locks in one response.
-const LOCKS_PER_PAGE: u32 = 1000;
 /// The maximum number of keys in a lease's status.
 const LISTED_KEYS_MAX: usize = 10_000;
 
@@ -376,8 +367,9 @@ impl Timers {
             {
                 (keys, bytes) = (keys + lease.keys, bytes + lease.bytes);
             }
-            let is_too_large = keys > KEYS_PER_ENTRY || bytes > BYTES_PER_ENTRY;
-            if all.len() >= EXPIRIES_PER_ENTRY || (is_too_large && !all.is_empty()) {
+            let is_too_large =
+                keys > knobs::expired_keys_per_entry() || bytes > knobs::expired_bytes_per_entry();
+            if all.len() >= knobs::expiries_per_entry() || (is_too_large && !all.is_empty()) {
                 break;
             }
             all.push(due.clone());
@@ -452,13 +444,13 @@ impl Timers {
                 with_extent(body, &[id], state_machine)
             }
             RequestBody::Leases { after, limit } => {
-                let limit = limit.min(LEASES_PER_PAGE);
+                let limit = limit.min(knobs::leases_per_page());
                 let leases = state_machine.leases_after(after, limit).map(|(id, _)| id).collect();
                 ResponseBody::Leases(leases)
             }
             RequestBody::Lock { lock } => ResponseBody::Lock(state_machine.lock(&lock)),
             RequestBody::Locks { from, limit } => {
-                let limit = limit.min(LOCKS_PER_PAGE) as usize;
+                let limit = limit.min(knobs::locks_per_page()) as usize;
                 ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
             }
             RequestBody::LeaseOwners { name } => ResponseBody::LeaseOwners(

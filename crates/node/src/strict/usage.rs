@@ -20,7 +20,8 @@ use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 
 use super::replica::Replica;
-use crate::meter::{COUNT_BYTES, KEY_COST, Meter, PAGE_COST, SpanCount};
+use crate::knobs;
+use crate::meter::{KEY_COST, Meter, PAGE_COST, SpanCount};
 
 /// Requests between two samples, at most. The gap is random, so periodic clients are sampled fairly.
 const SAMPLE_GAP_MAX: u64 = 64;
@@ -140,7 +141,7 @@ impl SizeCount {
             self.add(&key, value_len);
             self.next = Some(successor(&key));
             cost += KEY_COST + read_bytes;
-            if cost >= COUNT_BYTES {
+            if cost >= knobs::count_bytes() {
                 return Ok(cost);
             }
         }

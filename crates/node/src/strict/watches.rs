@@ -18,11 +18,10 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::{ITEM_BYTES, TurnContext};
 
-/// Batches per turn, for all watches of a shard together.
-const POLLS_PER_TURN: usize = 2_000;
 /// The interval of progress notifications to idle watches that requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for watches without values: a cache waits for that.
@@ -239,7 +238,7 @@ impl Watches {
             self.progress_at = None;
             return Ok(false);
         }
-        let mut budget = POLLS_PER_TURN;
+        let mut budget = knobs::watch_polls_per_turn();
         let funded = |w: &BTreeMap<WatchId, Watcher>, id| w.get(id).is_some_and(|w| w.credit > 0);
         let ready: Vec<WatchId> =
             self.parked.iter().filter(|id| funded(&self.watchers, id)).copied().collect();

@@ -29,6 +29,7 @@ use bytes::Bytes;
 use super::delay::WriteDelay;
 use super::lock_waiters::LockWaiters;
 use super::reads::LOCKED_MAX;
+use crate::knobs;
 use crate::pending_request::{PendingRequest, hash_of};
 use crate::turn::TurnContext;
 
@@ -37,9 +38,6 @@ const FORGET_LINGER: Duration = Duration::from_millis(5);
 
 /// How long commands wait for the entry in flight.
 const GATHER_MAX: Duration = Duration::from_millis(1);
-/// Commands are gathered in turns with work for this many replicas, until they are this many.
-const GATHER_REPLICAS_MIN: usize = 32;
-const GATHER_COMMANDS_MAX: usize = 16;
 
 /// The requests of one proposed entry.
 struct Pending {
@@ -133,12 +131,11 @@ impl Writes {
 
     /// Whether a command with this id may be queued, or proposed and not yet applied.
     pub(crate) fn may_have(&self, id: &CommandId) -> bool {
-        /// Each refused write asks, so a longer search could occupy the lane.
-        const SEARCHED_MAX: usize = 2048;
         let hash = Some(hash_of(id));
         let queued = self.queued.iter().chain(&self.aside).chain(&self.unchecked).map(|it| &it.0);
         let proposed = self.pending.iter().flat_map(|it| &it.callers);
-        self.count > SEARCHED_MAX || queued.chain(proposed).any(|it| it.command == hash)
+        self.count > knobs::searched_writes_max()
+            || queued.chain(proposed).any(|it| it.command == hash)
     }
 
     pub(crate) fn has_unproposed(&self) -> bool {
@@ -152,8 +149,9 @@ impl Writes {
         if self.queued.is_empty() {
             return false;
         }
-        if !self.pending.is_empty() && self.queued.len() < GATHER_COMMANDS_MAX {
-            let is_large = turn.replicas >= GATHER_REPLICAS_MIN || turn.activity.is_assumed_busy;
+        if !self.pending.is_empty() && self.queued.len() < knobs::gather_commands_max() {
+            let is_large =
+                turn.replicas >= knobs::gather_replicas_min() || turn.activity.is_assumed_busy;
             let begun = is_large.then(|| now.after(GATHER_MAX));
             self.gather_until = gathered.or(begun).filter(|until| now < *until);
             if self.gather_until.is_some() {

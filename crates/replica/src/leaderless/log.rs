@@ -8,20 +8,13 @@ use atoll_storage::{LogError, LogRecord, ShardLog, StartReason, WrittenEntry};
 use bytes::Bytes;
 
 use super::update::Update;
+use crate::knobs;
 use crate::sink::{CoreWrite, Sink};
 
 /// There are no leaders: all entries have this term.
 pub const TERM: Term = Term(1);
-/// Bytes of updates in one response to a fetch.
-const FETCH_BYTES_MAX: usize = 1 << 20;
-/// Bytes of updates that wait for their predecessors; more are fetched again later.
-const EARLY_BYTES_MAX: usize = 8 << 20;
 /// What a waiting update costs besides its payload.
 const EARLY_OVERHEAD_BYTES: usize = 128;
-/// Bytes that are appended and not yet applied.
-const UNAPPLIED_BYTES_MAX: usize = 64 << 20;
-/// Bytes kept for replicas that are behind.
-const KEPT_BYTES_MAX: usize = 256 << 20;
 
 /// Why a log can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +81,7 @@ impl UpdateLog {
         }
         let (mut slots, mut entries, mut taken) = (Vec::new(), Vec::new(), has.clone());
         while index <= last {
-            log.entries(index, last.next(), FETCH_BYTES_MAX, &mut entries)?;
+            log.entries(index, last.next(), knobs::fetch_bytes_max(), &mut entries)?;
             for entry in entries.drain(..) {
                 let bytes = entry.cost();
                 let Update { origin, number, before, .. } = Update::decode(entry.payload)?;
@@ -176,7 +169,7 @@ impl UpdateLog {
         }
         atoll_base::cov_mark!("an update overtook another that it needs");
         let cost = payload.len() + EARLY_OVERHEAD_BYTES;
-        if self.early_bytes + cost <= EARLY_BYTES_MAX {
+        if self.early_bytes + cost <= knobs::early_bytes_max() {
             self.early.entry(update.origin).or_default().entry(update.number).or_insert_with(
                 || {
                     self.early_bytes += cost;
@@ -298,7 +291,7 @@ impl UpdateLog {
             count -= u64::from(lacks(self.slot(index)));
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        while index <= self.applied && bytes < FETCH_BYTES_MAX {
+        while index <= self.applied && bytes < knobs::fetch_bytes_max() {
             if lacks(self.slot(index)) {
                 self.log.entries(index, index.next(), 1, &mut entries)?;
                 bytes += self.slot(index).bytes;
@@ -320,7 +313,8 @@ impl UpdateLog {
         let mut first = self.log.first_index();
         while let Some(slot) = self.slots.pop_front_if(|slot| {
             let is_needed = !common.has(slot.origin, slot.number);
-            first <= persisted && (!is_needed || first <= expired || self.bytes > KEPT_BYTES_MAX)
+            first <= persisted
+                && (!is_needed || first <= expired || self.bytes > knobs::kept_bytes_max())
         }) {
             self.truncated.advance(slot.origin, slot.number);
             self.bytes -= slot.bytes;
@@ -368,7 +362,7 @@ impl UpdateLog {
     /// Whether too many bytes wait for the disk.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.unapplied_bytes > UNAPPLIED_BYTES_MAX
+        self.unapplied_bytes > knobs::unapplied_bytes_max()
     }
 
     /// Whether durable entries wait to be applied.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_base::{Epoch, Incarnation, Time, VersionVector};
 
 use crate::exchange::{ExchangeMessage, SyncState};
+use crate::knobs;
 
 /// The interval of probes and fetches while a peer differs and responds.
 pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -13,8 +14,6 @@ pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A peer counts as unreachable after ignoring probes for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Responses to probes that wait until this replica has caught up with them.
-const REPLIES_MAX: usize = 64;
 
 /// Another replica.
 #[derive(Debug, Default)]
@@ -63,7 +62,7 @@ impl Peer {
         if round > self.replied {
             self.replied = round;
             // The response to a later round serves earlier ones, too.
-            self.replies.truncate(REPLIES_MAX - 1);
+            self.replies.truncate(knobs::waiting_replies_max() - 1);
             self.replies.push_back((round, self.has.clone()));
         }
     }

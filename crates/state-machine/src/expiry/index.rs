@@ -22,13 +22,12 @@ use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
+use crate::knobs;
 use crate::overlay::{Overlay, Reads};
 
 const VERSION: u8 = 1;
 /// Follows the name in the tree `Messages`, where streams have 0 and 1.
 const ENTRY: u8 = 2;
-/// A larger partition is halved. Part of the format (APPLY-1).
-const PARTITION_BYTES_MAX: u64 = 256 << 10;
 
 /// A time and the key that expires at it.
 type Entry = (Timestamp, Bytes);
@@ -87,7 +86,7 @@ impl ExpiryIndex {
             partition.add(&start, time, key);
         }
         self.store(start.clone(), partition, scope, overlay);
-        if after.is_some() && partition.bytes > PARTITION_BYTES_MAX {
+        if after.is_some() && partition.bytes > knobs::expiry_partition_bytes_max() {
             let mut all: Vec<Entry> =
                 partition.entries(&start, scope, overlay).collect::<Result<_, _>>()?;
             all.sort_unstable_by(|a, b| a.1.cmp(&b.1));

@@ -22,20 +22,21 @@ pub(crate) use self::index::{ExpiryIndex, is_index_entry};
 
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
+use crate::knobs;
 use crate::own_work::OwnWork;
 use crate::state_machine::StateMachine;
-
-/// Keys that one command looks at.
-const KEYS_PER_COMMAND: usize = 2048;
-/// A command ends after keys and values of this size.
-const BYTES_PER_COMMAND: usize = 4 << 20;
 
 impl ApplyBatch<'_> {
     /// Deletes some of the keys whose time has come, in one revision. Those that a transaction
     /// has locked are left for a later command (TXN-3).
     pub(crate) fn expire_keys(&mut self) -> Result<Reply, MachineError> {
         let kv = &mut self.kv;
-        let due = kv.expiry.due(kv.expiry_time(), KEYS_PER_COMMAND, &kv.scope, &mut kv.overlay)?;
+        let due = kv.expiry.due(
+            kv.expiry_time(),
+            knobs::expired_keys_per_command(),
+            &kv.scope,
+            &mut kv.overlay,
+        )?;
         let (mut expired, mut bytes) = (Vec::new(), 0);
         for (time, key) in due {
             if self.is_key_locked(&key) {
@@ -55,7 +56,7 @@ impl ApplyBatch<'_> {
             atoll_base::cov_mark!("a key expired");
             bytes += key.len() + found.bytes.len();
             expired.push((key, found));
-            if bytes >= BYTES_PER_COMMAND {
+            if bytes >= knobs::expired_bytes_per_command() {
                 break;
             }
         }

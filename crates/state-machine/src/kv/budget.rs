@@ -3,7 +3,7 @@
 //! - **BUDGET-1** The compares and steps of a transaction share one budget each for the pairs that
 //!   they visit, replace and return. A transaction over one of them is refused before it has
 //!   changed anything.
-//! - **BUDGET-2** Once the commands of an entry have cost [`ENTRY_BYTES_MAX`], its remaining client
+//! - **BUDGET-2** Once the commands of an entry have cost [`knobs::entry_cost_max`], its remaining client
 //!   commands are refused as overloaded, and their clients send them again.
 //!
 //! Both decide replies, so they apply only if the shard's rules have [`Feature::Budgets`]. A change
@@ -20,13 +20,12 @@ use super::read::{Found, read_range, scan_current};
 use super::txn::holds_for;
 use super::write::{KvBatch, next_version};
 use super::{Stop, check_covers, holds_in_range, refuse};
+use crate::knobs;
 use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
 use crate::overlay::Scratch;
 
 /// Bytes of pairs that one transaction may return. A response of that size fits in a message.
 const RETURNED_BYTES_MAX: u64 = 14 << 20;
-/// See BUDGET-2.
-pub(crate) const ENTRY_BYTES_MAX: u64 = 64 << 20;
 /// A transaction of this many single keys, with one step at most, is within all budgets.
 const KEYS_UNCHECKED: usize = 4;
 
@@ -180,7 +179,7 @@ impl KvBatch<'_> {
             ..
         }) = op
         {
-            self.overlay.charge(ENTRY_BYTES_MAX / 64);
+            self.overlay.charge(knobs::entry_cost_max() / 64);
         }
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{CHANGE, Scope, borrowed, parse_change_key};
+use crate::knobs;
 use crate::overlay::{Overlay, Reads};
 
 /// High nibble of the first byte of a record with one change. The low nibble is the kind.
@@ -25,8 +26,6 @@ const SINGLE: u8 = 0x10;
 const PACKED: u8 = 0x20;
 /// In such a record: the bit of a kind which says that the times of this and later changes follow.
 const HAS_TIMES: u8 = 0x10;
-/// A record takes no further change once it has about this size.
-const RECORD_BYTES: usize = 2 << 10;
 /// The usual size of a change without its key.
 const CHANGE_BYTES: usize = 8;
 /// The kind of key in the tree `Messages`; see `docs/formats/commands.md`.
@@ -102,7 +101,7 @@ impl ChangeWriter {
     ) {
         self.bytes += change.size();
         self.pending.push(change);
-        if !rules.has(Feature::PackedChanges) || self.bytes >= RECORD_BYTES {
+        if !rules.has(Feature::PackedChanges) || self.bytes >= knobs::change_record_bytes() {
             self.flush(scope, overlay);
         }
     }

@@ -5,12 +5,12 @@ use atoll_base::{Feature, Revision, Timestamp};
 
 use super::retention::Span;
 use super::{KvBatch, Stop};
+use crate::knobs;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 
-/// A span is closed at this age or size.
+/// A span is closed at this age, or at [`knobs::span_bytes`].
 const SPAN_MS: u64 = 1000;
-const SPAN_BYTES: u64 = 1 << 20;
 
 impl KvBatch<'_> {
     pub(crate) fn history(&mut self, op: HistoryOp) -> Result<Reply, Stop> {
@@ -39,7 +39,8 @@ impl KvBatch<'_> {
     /// Ends an entry that has changed keys.
     pub(crate) fn note_changed(&mut self) {
         let before = self.retention.spans.last().map_or(0, |span| span.changed_at.0);
-        if self.state.open_bytes >= SPAN_BYTES || self.stamp.0.abs_diff(before) >= SPAN_MS {
+        if self.state.open_bytes >= knobs::span_bytes() || self.stamp.0.abs_diff(before) >= SPAN_MS
+        {
             self.close_span();
         }
     }

@@ -12,12 +12,9 @@ use super::read::read_newest;
 use super::{ChangeLog, Found, Stop, check_holds};
 use crate::error::{MachineError, damaged};
 use crate::keys::{history_key, parse_history_key};
+use crate::knobs;
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
-
-/// A page ends at this many versions or bytes.
-const PAGE_VERSIONS: usize = 100;
-const PAGE_BYTES: u64 = 1 << 20;
 
 impl StateMachine {
     /// One page of the readable versions of `key` below revision `before`, the newest first. It
@@ -73,7 +70,10 @@ impl StateMachine {
             bytes += kv.as_ref().map_or(0, |kv| kv.cost());
             page.push(DatedVersion { revision, time: self.time_of(reads, key, revision)?, kv });
             // Still older versions are garbage.
-            if revision <= oldest || page.len() == PAGE_VERSIONS || bytes >= PAGE_BYTES {
+            if revision <= oldest
+                || page.len() == knobs::history_page_versions()
+                || bytes >= knobs::history_page_bytes()
+            {
                 break;
             }
         }

@@ -46,7 +46,6 @@ use crate::error::{MachineError, damaged};
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
-pub(crate) use budget::ENTRY_BYTES_MAX;
 pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes, is_segment_key};
 pub(crate) use read::{Found, read_at, read_current, read_expiring_range, read_version};
 pub(crate) use retention::Retention;

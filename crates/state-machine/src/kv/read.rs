@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::{Stop, check_covers};
 use crate::error::MachineError;
 use crate::keys::{Scope, Span, borrowed, history_key, parse_history_key};
+use crate::knobs;
 use crate::limits::MachineLimits;
 use crate::overlay::{Reads, or_placeholder};
 
@@ -315,10 +316,6 @@ fn visit_at(
     }
 }
 
-/// Stepping over this much of one key's versions costs more than a seek. A version counts as at
-/// least a sixteenth of it.
-const STEPPED_BYTES_MAX: usize = 16 << 10;
-
 /// Groups a scan of `History` by key. The cost of a key does not depend on its number of versions.
 struct HistoryGroups<'a> {
     reads: &'a dyn Reads,
@@ -355,12 +352,12 @@ impl<'a> HistoryGroups<'a> {
         let Some((key, mut revision, mut bytes)) = self.pull()? else { return Ok(None) };
         let (mut best, mut stepped) = (None, 0);
         loop {
-            stepped += bytes.len().max(STEPPED_BYTES_MAX / 16);
+            stepped += bytes.len().max(knobs::stepped_bytes_max() / 16);
             // Newer versions sort first: take the first match forward, the last one backward.
             if revision <= self.at && (best.is_none() || self.direction == Direction::Backward) {
                 best = Some(bytes);
             }
-            if stepped > STEPPED_BYTES_MAX {
+            if stepped > knobs::stepped_bytes_max() {
                 if best.is_none() || self.direction == Direction::Backward {
                     best = older_version(self.reads, self.scope, &key, self.at)?;
                 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
+use crate::knobs;
 use crate::overlay::{Overlay, Reads};
 use crate::size_change::SizeChange;
 use crate::state::State;
@@ -24,8 +25,6 @@ const VERSION: u8 = 1;
 const VERSION_WITH_UNDO: u8 = 2;
 /// What a change and an old version each count besides their key and value.
 pub(super) const OVERHEAD_BYTES: u64 = 48;
-/// Beyond this number, the two smallest neighbors become one span.
-const SPANS_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
@@ -75,7 +74,7 @@ impl Retention {
     pub(super) fn close_span(&mut self, state: &mut State) {
         self.spans = self.spans(state).filter(|span| span.last > state.compacted).collect();
         (state.open_bytes, state.open_size) = Default::default();
-        while self.spans.len() > SPANS_MAX {
+        while self.spans.len() > knobs::spans_max() {
             self.join_smallest_spans();
         }
     }
@@ -131,7 +130,7 @@ impl Retention {
         });
         self.spans = spans.collect();
         self.spans.sort_by_key(|span| span.last);
-        while self.spans.len() > SPANS_MAX {
+        while self.spans.len() > knobs::spans_max() {
             self.join_smallest_spans();
         }
         (state.open_bytes, state.open_size) = Default::default();

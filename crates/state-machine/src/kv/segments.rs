@@ -20,12 +20,12 @@ use super::change::{ChangeLog, Position, Segment};
 use super::{Change, KvBatch, Stop, check_holds};
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
+use crate::knobs;
 use crate::overlay::{Overlay, Reads};
 use crate::state_machine::StateMachine;
 
 const VERSION: u8 = 1;
-/// The changes that one command moves. A record counts as a few more.
-const MOVED_PER_COMMAND: usize = 8192;
+/// A record counts as so many changes, besides those that it holds.
 const RECORD_COST: usize = 4;
 /// The source of a move that reads the shard's own records, and of one that reads no log.
 const OWN: u64 = 0;
@@ -112,7 +112,7 @@ impl KvBatch<'_> {
     pub(super) fn prepare_reshape(&mut self, key: Bytes, epoch: Epoch) -> Result<Reply, Stop> {
         check_holds(&self.scope, &key)?;
         // A copy, or the key would keep its whole log entry in memory.
-        self.move_changes(Bytes::copy_from_slice(&key), epoch, MOVED_PER_COMMAND)?;
+        self.move_changes(Bytes::copy_from_slice(&key), epoch, knobs::moved_changes_per_command())?;
         Ok(Reply::Done)
     }
 

@@ -16,10 +16,10 @@ use super::change::{ChangeLog, ChangeTimes, Segment};
 use super::past::FUTURE_MS;
 use crate::doubts::{Period, TIME_AHEAD_MAX_MS};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::state_machine::StateMachine;
 
-/// The changes that one step dates again. A record counts as a few more.
-const CHANGES_PER_STEP: usize = 8192;
+/// A record counts as so many changes, besides those that it holds.
 const RECORD_COST: usize = 4;
 
 impl KvBatch<'_> {
@@ -62,7 +62,8 @@ impl KvBatch<'_> {
     pub(super) fn correct_time(&mut self) -> Result<(), MachineError> {
         let (now, wrong) = (self.stamp, self.state.time());
         self.flush_changes();
-        let (mut budget, mut from) = (CHANGES_PER_STEP, self.txn_times.oldest_prepare);
+        let (mut budget, mut from) =
+            (knobs::redated_changes_per_step(), self.txn_times.oldest_prepare);
         for segment in self.segments.list.clone().iter().map(Some).chain([None]) {
             from = from.into_iter().chain(self.redate(segment, &mut budget)?).min();
         }

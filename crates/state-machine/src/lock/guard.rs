@@ -26,15 +26,12 @@ use super::mark::{Mark, MarkCounts};
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{FLOOR, MARK, Scope, parse_mark_key};
+use crate::knobs;
 use crate::kv::{Stop, at_limit, check_size, refuse};
 use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::{Overlay, Reads};
 use crate::shares::{Share, User, share_of};
-
-/// The records that one sweep looks at.
-const SWEPT_PER_COMMAND: usize = 8192;
-const SWEPT_BYTES_MAX: usize = 4 << 20;
 
 /// A key or range that a guarded command may write.
 #[derive(Clone, Copy, Debug)]
@@ -276,7 +273,7 @@ impl SeenTokens<'_, '_> {
         let (mut deleted, mut next, mut bytes) = (Vec::new(), None, 0);
         for (count, pair) in scope.scan(self.overlay, Tree::Meta, &span).enumerate() {
             let (key, value) = pair?;
-            if count == SWEPT_PER_COMMAND || bytes > SWEPT_BYTES_MAX {
+            if count == knobs::swept_marks_per_command() || bytes > knobs::swept_mark_bytes_max() {
                 next = Some(Bytes::copy_from_slice(&key[8..]));
                 break;
             }

@@ -10,19 +10,15 @@ use bytes::Bytes;
 use super::client::ClientSessions;
 use super::replies::{Session, owner_in};
 use crate::keys::SessionId;
+use crate::knobs;
 use crate::shares::{Share, excess, share_of};
 
 const VERSION: u8 = 1;
 /// The sessions of two records in a row. Those that a split has given to both shards are there twice.
 const VERSION_JOINED: u8 = 2;
-/// Up to this size, a merge removes such copies at once.
-const SMALL_BUCKET_BYTES: usize = 512;
 
 /// The number of buckets of a shard.
 pub(super) const BUCKETS: u64 = 1 << 14;
-/// Above this size, the oldest sessions of one owner lose their replies. If there are several owners,
-/// each gets half of what the others leave of twice this size, and at least an equal part of this size.
-const BYTES_MAX: usize = 4 << 10;
 /// The bytes of replies that one session may bring along.
 pub(super) const SESSION_BYTES_MAX: u64 = 2 << 10;
 /// All sessions shrink to this size before a smaller one loses a reply.
@@ -103,9 +99,9 @@ impl Bucket {
             *sizes.entry(owner_in(record)).or_default() += ENTRY_BYTES + record.len();
         }
         let own = sizes.remove(&owner).unwrap_or(0);
-        let equal_part = BYTES_MAX / (sizes.len() + 1);
-        let others: usize = sizes.into_values().map(|it| it.min(BYTES_MAX)).sum();
-        (own, BYTES_MAX.saturating_sub(others / 2).max(equal_part))
+        let equal_part = knobs::bucket_bytes_max() / (sizes.len() + 1);
+        let others: usize = sizes.into_values().map(|it| it.min(knobs::bucket_bytes_max())).sum();
+        (own, knobs::bucket_bytes_max().saturating_sub(others / 2).max(equal_part))
     }
 
     /// Combines the records of two shards. It decodes no large one: a merge has millions of sessions.
@@ -113,7 +109,7 @@ impl Bucket {
         let Some(left) = left.filter(|it| *it != right) else { return Ok(right) };
         let [left, right] = [&left, &right].map(|it| it.get(1..).unwrap_or_default());
         let joined = Bytes::from([&[VERSION_JOINED], left, right].concat());
-        if joined.len() > SMALL_BUCKET_BYTES {
+        if joined.len() > knobs::small_bucket_bytes() {
             return Ok(joined);
         }
         Ok(Self::decode(joined.clone())?.encode().map_or(joined, Bytes::from))

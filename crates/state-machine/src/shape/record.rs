@@ -10,12 +10,11 @@ use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
+use crate::knobs;
 use crate::overlay::Reads;
 use crate::state::State;
 
 const VERSION: u8 = 1;
-/// Ranges of one shard with a compact revision of their own.
-const RANGES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Shape {
@@ -52,7 +51,7 @@ impl Shape {
     /// Drops ranges that the shard's compact revision covers, and raises that if too many are left.
     pub(super) fn prune(&mut self, state: &mut State) {
         self.compacted.sort_by_key(|(_, revision)| std::cmp::Reverse(*revision));
-        if let Some((_, revision)) = self.compacted.get(RANGES_MAX) {
+        if let Some((_, revision)) = self.compacted.get(knobs::compacted_ranges_max()) {
             state.compacted = state.compacted.max(*revision);
         }
         self.compacted.retain(|(_, revision)| *revision > state.compacted);
@@ -120,7 +119,10 @@ mod tests {
         let compacted = (1..=100).map(|n| (KeyRange::ALL, Revision(n))).collect();
         let (mut shape, mut state) = (Shape { compacted, ..Shape::default() }, State::default());
         shape.prune(&mut state);
-        assert_eq!((shape.compacted.len(), state.compacted), (RANGES_MAX, Revision(36)));
+        assert_eq!(
+            (shape.compacted.len(), state.compacted),
+            (knobs::compacted_ranges_max(), Revision(36))
+        );
     }
 
     #[test]

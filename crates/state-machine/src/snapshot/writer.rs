@@ -11,11 +11,9 @@ use super::chunk::{Body, Chunk, Part, SnapshotHead};
 use super::reader::checksum_pair;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
+use crate::knobs;
 use crate::state::State;
 use crate::state_machine::StateMachine;
-
-/// Keys that one step of clearing deletes.
-const CLEAR_STEP: usize = 1000;
 
 /// Installs the chunks of one snapshot, in order. Every returned batch must be written before the
 /// next call. An aborted install restarts with a new writer.
@@ -72,13 +70,13 @@ impl SnapshotWriter {
         let mut batch = WriteBatch::new();
         while let Some((tree, span)) = self.to_clear.last_mut() {
             let mut last = None;
-            let space = CLEAR_STEP - batch.len();
+            let space = knobs::cleared_keys_per_step() - batch.len();
             for pair in view.scan_heads(*tree, borrowed(span), Direction::Forward).take(space) {
                 let (key, _) = pair.map_err(|e| self.scope.engine(e))?;
                 batch.delete(*tree, key.clone());
                 last = Some(key);
             }
-            if batch.len() >= CLEAR_STEP {
+            if batch.len() >= knobs::cleared_keys_per_step() {
                 // Resume after the last key, to avoid scanning the keys just deleted.
                 if let Some(last) = last {
                     span.0 = Bound::Excluded(last);

@@ -131,8 +131,6 @@ pub const DELAYED_MAX: usize = 50_000;
 /// don't count against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one
 /// is settled.
 pub const BLOCKED_MAX: usize = 100_000;
-/// The open messages that one read of jobs looks at.
-const LOOKED_AT_MAX: usize = 1000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;
 pub(crate) use records::record::parse_message_key;

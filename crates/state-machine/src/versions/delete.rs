@@ -16,11 +16,7 @@ use super::counter::Counter;
 use super::visits::Visits;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds, split_element};
 use crate::error::MachineError;
-
-/// The bytes of counters, and those of sets, after which a delete continues in another update.
-const UPDATE_BYTES_MAX: usize = 256 << 10;
-/// The same for the rows of counters that are already deleted, which an update does not list.
-const SKIPPED_BYTES_MAX: usize = 8 << 20;
+use crate::knobs;
 
 /// A write that is ready for an update.
 pub struct PreparedWrite {
@@ -136,7 +132,7 @@ impl VersionStore {
             }
             visits.add_row(name.len() + row.len());
             bytes += name.len() + row.len();
-            if bytes > UPDATE_BYTES_MAX {
+            if bytes > knobs::delete_update_bytes_max() {
                 let (key, _) =
                     split_element(&name[SHARD_BYTES + 1..]).map_err(|e| self.damaged(e))?;
                 *end = KeyEnd::Until(successor(&key));
@@ -160,7 +156,9 @@ impl VersionStore {
         for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
             let (name, row) = pair.map_err(|e| self.engine(e))?;
             let key = name.slice(SHARD_BYTES + 1..);
-            if bytes > UPDATE_BYTES_MAX || skipped > SKIPPED_BYTES_MAX {
+            if bytes > knobs::delete_update_bytes_max()
+                || skipped > knobs::delete_skipped_bytes_max()
+            {
                 *end = KeyEnd::Until(key);
                 break;
             }

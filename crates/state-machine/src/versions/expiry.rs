@@ -14,9 +14,7 @@ use atoll_storage::{Direction, ReadView};
 
 use super::{Kind, SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
-
-/// The cost of the deletes of one update: about 3,000 short keys.
-const DELETE_BYTES_MAX: usize = 256 << 10;
+use crate::knobs;
 
 impl VersionStore {
     /// No version expires before this time.
@@ -44,7 +42,7 @@ impl VersionStore {
             let time = time.ok_or_else(|| self.damaged(unknown("expiry time", 0_u8)))?;
             let key = name.slice(SHARD_BYTES + 9..);
             first.get_or_insert_with(|| (time, key.to_vec()));
-            if time > until || bytes >= DELETE_BYTES_MAX {
+            if time > until || bytes >= knobs::expiry_update_bytes_max() {
                 break;
             }
             let ids = self.decode_row(Some(row))?.versions().iter().map(|it| it.id).collect();

@@ -45,9 +45,10 @@ pub use state::{Lifecycle, VersionState};
 pub use visits::Visits;
 
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
-use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
+use crate::metered::Meter;
 use crate::overlay::{or_placeholder, with_placeholders};
 use counter::Counter;
 use state::state_key;
@@ -56,10 +57,6 @@ use state::state_key;
 const STAMPS_PER_MS_BITS: u32 = 16;
 /// Bytes of an engine key before the row's name: its kind, then the user's key.
 const SHARD_BYTES: usize = 8;
-/// Counters or elements in one page.
-const PAGE_ITEMS_MAX: usize = 1000;
-/// Approximate limit on the bytes of their names.
-const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The namespaces of a shard. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -152,7 +149,7 @@ impl VersionStore {
         now: Timestamp,
         visited_bytes: &mut u64,
     ) -> Result<(RangePage, Expiries), MachineError> {
-        let (mut visited, meter) = (0, Meter::new(PAGE_VISITED_BYTES_MAX));
+        let (mut visited, meter) = (0, Meter::new(knobs::page_visited_bytes_max()));
         let mut page = PageBuilder::new(query, &self.limits, Revision::ZERO);
         let (from, to) = self.span(Kind::Value, &query.start, &query.end);
         for pair in with_placeholders(view.scan(self.tree(), bounds(&from, &to), query.direction)) {
@@ -244,7 +241,8 @@ impl VersionStore {
         let (mut page, mut bytes) = (ListPage { items: Vec::new(), next: None }, 0);
         for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
             let (key, row) = pair.map_err(|e| self.engine(e))?;
-            if page.items.len() >= PAGE_ITEMS_MAX || bytes >= PAGE_BYTES_MAX {
+            if page.items.len() >= knobs::items_per_page() || bytes >= knobs::item_bytes_per_page()
+            {
                 page.next = Some(key.slice(SHARD_BYTES..));
                 break;
             }

@@ -1,10 +1,8 @@
 //! Counts the rows that deletes visit, since a few bytes can name a whole shard.
 
+use crate::knobs;
 use crate::limits::MachineLimits;
 use crate::metered::PAIR_BYTES;
-
-/// The deletes of one turn visit about this much in a shard, and then one more update.
-const TURN_BYTES_MAX: u64 = 16 << 20;
 
 /// The rows that the deletes of a request, a batch or a turn have visited.
 #[derive(Clone, Copy, Default, Debug)]
@@ -29,7 +27,7 @@ impl Visits {
     /// Whether further deletes should wait for the next turn.
     #[must_use]
     pub fn fill_a_turn(&self) -> bool {
-        self.rows * PAIR_BYTES + self.bytes >= TURN_BYTES_MAX
+        self.rows * PAIR_BYTES + self.bytes >= knobs::delete_bytes_per_turn()
     }
 
     pub(super) fn add_row(&mut self, bytes: usize) {

@@ -15,12 +15,10 @@ use super::ring::{EventRing, Previous, shared_block};
 use crate::damage::OnDamage;
 use crate::error::MachineError;
 use crate::keys::Scope;
+use crate::knobs;
 use crate::kv::{Change, ChangeKind, check_covers, read_version};
 use crate::overlay::{IntactReads, Reads};
 use crate::state_machine::StateMachine;
-
-/// The steps in the index after which one feed looks up the watchers in its keys instead.
-const INDEX_STEPS_MAX: usize = 100_000;
 
 /// Identifies a watcher within a hub; chosen by its owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -271,7 +269,7 @@ impl WatchHub {
     fn queue_watchers(&mut self, events: &[Event]) {
         let mut steps = 0;
         for (place, event) in events.iter().enumerate() {
-            if steps > INDEX_STEPS_MAX {
+            if steps > knobs::watch_index_steps_max() {
                 return self.queue_by_keys(&events[place..]);
             }
             let (watchers, queue) = (&mut self.watchers, &mut self.queue);

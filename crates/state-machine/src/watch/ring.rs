@@ -6,6 +6,8 @@ use atoll_api::{Event, EventKind};
 use atoll_base::Revision;
 use bytes::{Bytes, BytesMut};
 
+use crate::knobs;
+
 /// Whether any watcher requests previous values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Previous {
@@ -24,18 +26,11 @@ pub(super) struct EventRing {
     previous_from: Revision,
 }
 
-/// The ring never shrinks below this capacity.
-const CAPACITY_MIN: usize = 64;
-/// A larger value is a good part of the log entry that it shares its memory with.
-const COPIED_BYTES_MAX: usize = 64 << 10;
-/// The oldest event of the ring may keep so many bytes of dropped events in memory.
-const BLOCK_BYTES_MAX: usize = 64 << 10;
-
 /// Allocates room for the copies of the first events, as many as fit into one block.
 pub(super) fn shared_block(events: &[Event]) -> BytesMut {
     let mut total = 0;
     for bytes in events.iter().map(copied_bytes) {
-        if total + bytes > BLOCK_BYTES_MAX {
+        if total + bytes > knobs::ring_block_bytes_max() {
             break;
         }
         total += bytes;
@@ -46,7 +41,7 @@ pub(super) fn shared_block(events: &[Event]) -> BytesMut {
 /// The bytes that [`unshare`] copies.
 fn copied_bytes(event: &Event) -> usize {
     match &event.kind {
-        EventKind::Put(record) if record.value.len() <= COPIED_BYTES_MAX => {
+        EventKind::Put(record) if record.value.len() <= knobs::ring_copied_bytes_max() => {
             event.key.len() + record.value.len()
         }
         _ => event.key.len(),
@@ -57,7 +52,9 @@ fn copied_bytes(event: &Event) -> usize {
 fn unshare(event: &mut Event, block: &mut BytesMut) {
     let bytes = copied_bytes(event);
     let value = match &mut event.kind {
-        EventKind::Put(record) if record.value.len() <= COPIED_BYTES_MAX => &mut record.value,
+        EventKind::Put(record) if record.value.len() <= knobs::ring_copied_bytes_max() => {
+            &mut record.value
+        }
         _ => &mut Bytes::new(),
     };
     let mut both = if bytes <= block.capacity() {
@@ -126,7 +123,7 @@ impl EventRing {
             }
             self.first = revision.next();
         }
-        let needed = 2 * self.events.len().max(CAPACITY_MIN);
+        let needed = 2 * self.events.len().max(knobs::ring_capacity_min());
         if self.events.capacity() > 2 * needed {
             self.events.shrink_to(needed);
         }
@@ -200,6 +197,10 @@ mod tests {
         assert!(space <= 2 << 20, "{space} bytes of capacity");
         ring.shrink(0);
         assert_eq!((ring.bytes(), ring.first()), (0, Revision(10_001)));
-        assert!(ring.events.capacity() <= 4 * CAPACITY_MIN, "{} places", ring.events.capacity());
+        assert!(
+            ring.events.capacity() <= 4 * knobs::ring_capacity_min(),
+            "{} places",
+            ring.events.capacity()
+        );
     }
 }

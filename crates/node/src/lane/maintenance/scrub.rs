@@ -11,6 +11,7 @@ use atoll_state_machine::{StateMachine, VersionStore};
 use atoll_storage::engine::Verified;
 
 use crate::error_text::text_of;
+use crate::knobs;
 use crate::lane::Lane;
 use crate::records;
 use crate::scrubs::{ReplicaHash, unreadable};
@@ -19,8 +20,6 @@ use crate::turn::TurnContext;
 
 /// A check without a request for this long is dropped, because its view pins old data.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Checks at once, per lane.
-const CHECKS_MAX: usize = 8;
 
 impl Lane {
     pub(crate) fn scrub(
@@ -198,7 +197,7 @@ impl Replica {
 fn check_count(running: usize) -> Result<(), Failure> {
     let refuse =
         || Failure::new(Code::Overloaded, format!("{running} checks are running, the limit"));
-    (running < CHECKS_MAX).then_some(()).ok_or_else(refuse)
+    (running < knobs::scrubs_max()).then_some(()).ok_or_else(refuse)
 }
 
 fn no_state() -> Failure {

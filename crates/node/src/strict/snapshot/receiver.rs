@@ -25,23 +25,11 @@ use super::staged as staged_snapshot;
 use super::staged::StagedSnapshot;
 use super::state::{Piece, SnapshotReceiver, Stage};
 use crate::chunk_window::{EarlyChunks, PULL_INTERVAL};
+use crate::knobs;
 use crate::offload::TaskState;
 use crate::records::{self, Held};
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
-
-/// Pulls without a chunk or an offer before the snapshot is aborted.
-const RETRIES_MAX: u32 = 20;
-/// While a new leader offers another snapshot, a silent sender gets one more pull for this many chunks
-/// that it has delivered.
-const CHUNKS_PER_RETRY: u64 = 8;
-/// A snapshot with more chunks is large.
-const STAGED_CHUNKS: u64 = 16;
-
-/// Batches of old state deleted per turn, of about a thousand keys each.
-const CLEAR_STEPS_PER_TURN: usize = 4;
-/// Soft limit on the bytes installed per turn.
-const INSTALL_BYTES_PER_TURN: usize = 1 << 20;
 
 impl Replica {
     /// Starts to fetch an offered snapshot, unless it is obsolete or a duplicate.
@@ -60,7 +48,8 @@ impl Replica {
                 now.retries = 0;
                 return;
             }
-            let is_arriving = u64::from(now.retries) < now.received.div_ceil(CHUNKS_PER_RETRY);
+            let is_arriving =
+                u64::from(now.retries) < now.received.div_ceil(knobs::chunks_per_retry());
             if sender != from && is_arriving && !turn.is_down(sender) && !is_for_witness {
                 return;
             }
@@ -171,7 +160,7 @@ impl Replica {
         }
         atoll_base::cov_mark!("a snapshot chunk was asked for again");
         incoming.retries += 1;
-        if incoming.retries > RETRIES_MAX {
+        if incoming.retries > knobs::snapshot_retries_max() {
             atoll_base::cov_mark!("a snapshot was given up because its sender is silent");
             self.abandon_incoming("its sender does not answer", turn);
         } else {
@@ -264,7 +253,7 @@ impl Replica {
         incoming.sender.take_if(|_| piece.end == ChunkEnd::Last);
         let has_no_state =
             || matches!(StateMachine::is_stored(self.descriptor.shard, &*turn.engine), Ok(false));
-        let is_large = incoming.received > STAGED_CHUNKS;
+        let is_large = incoming.received > knobs::large_snapshot_chunks();
         if matches!(incoming.stage, Stage::Staging)
             && (incoming.sender.is_none()
                 || is_large && (turn.now < incoming.is_spare_until || has_no_state()))
@@ -359,7 +348,7 @@ impl Replica {
     fn install_some(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let Some(incoming) = &mut self.incoming else { return Ok(()) };
         let Stage::Installing(writer) = &mut incoming.stage else { return Ok(()) };
-        for _ in 0..CLEAR_STEPS_PER_TURN {
+        for _ in 0..knobs::clear_steps_per_turn() {
             match writer.clear(turn.engine.as_ref()).map_err(|e| e.to_string())? {
                 Some(batch) => turn.engine.write(batch).map_err(|e| e.to_string())?,
                 None => return self.install_chunks(turn),
@@ -373,7 +362,7 @@ impl Replica {
         let Stage::Installing(writer) = &mut incoming.stage else { return Ok(()) };
         let shard = self.descriptor.shard;
         let mut bytes = 0;
-        while bytes < INSTALL_BYTES_PER_TURN
+        while bytes < knobs::install_bytes_per_turn()
             && writer.next_chunk() < incoming.staged_snapshot.chunks
         {
             let number = writer.next_chunk();

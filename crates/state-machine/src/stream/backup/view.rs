@@ -15,8 +15,10 @@ use bytes::Bytes;
 
 use crate::error::{MachineError, damaged};
 use crate::keys::{self, Scope, Span};
+use crate::knobs;
 use crate::kv::{Stop, refuse};
 use crate::state_machine::StateMachine;
+use crate::stream::UNACKNOWLEDGED_MAX;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::delay::Now;
 use crate::stream::controls::{for_backup, index};
@@ -25,10 +27,6 @@ use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
 use crate::stream::records::stored::decode_intact;
 use crate::stream::table::{StreamTable, text};
-use crate::stream::{LOOKED_AT_MAX, UNACKNOWLEDGED_MAX};
-
-/// A page has about this many bytes, but at least one item.
-const PAGE_BYTES_MAX: u64 = 512 << 10;
 
 type ViewedConsumer = (ConsumerInfo, Option<PullInfo>);
 
@@ -243,7 +241,7 @@ impl StreamView {
         let mut found = record::decode_consumer(found).map_err(|e| scope.record("consumer", e))?;
         let bound = |offset| Bound::Included(Bytes::from(scope.open_key(name, consumer, offset)));
         let span = (bound(from), bound(u64::MAX));
-        for pair in scope.scan(&view, Tree::Meta, &span).take(LOOKED_AT_MAX + 1) {
+        for pair in scope.scan(&view, Tree::Meta, &span).take(knobs::jobs_looked_at_max() + 1) {
             let (key, value) = pair?;
             let offset = record::offset_of(&key).unwrap_or_default();
             record::decode_open(&mut found, offset, value)
@@ -324,7 +322,7 @@ fn page<T, E: Into<Stop>>(
     for item in items {
         let item = item.map_err(Into::into)?;
         bytes += cost(&item);
-        if bytes > PAGE_BYTES_MAX && !page.is_empty() {
+        if bytes > knobs::backup_page_bytes_max() && !page.is_empty() {
             break;
         }
         page.push(item);

@@ -22,6 +22,7 @@ use bytes::Bytes;
 
 use super::delay::{Delay, Wait};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::lock::Step;
 use crate::stream::records::lookup::{Lookup, Results};
 
@@ -29,8 +30,6 @@ use crate::stream::records::lookup::{Lookup, Results};
 const BACKLOG: u8 = 8;
 /// Takes the place of the id in the key that marks the backlog of a deleted consumer.
 const DROPPED: u64 = 0;
-/// The records of a dropped backlog that one unit of the cleanup's budget deletes.
-const DELETED_PER_UNIT: usize = 16;
 
 const HAS_KEY: u8 = 1;
 const IS_BLOCKED: u8 = 2;
@@ -522,12 +521,12 @@ pub(crate) fn delete_dropped(
         if *budget == 0 {
             return Ok(true);
         }
-        let limit = *budget as usize * DELETED_PER_UNIT;
+        let limit = *budget as usize * knobs::backlog_records_per_unit();
         let records = dropped_records(lookup, &mark, &from).take(limit + 1);
         let mut records = records.collect::<Result<Vec<_>, _>>()?;
         let resume = records.get(limit).map(|(key, _)| key.to_vec());
         records.truncate(limit);
-        *budget -= records.len().div_ceil(DELETED_PER_UNIT).max(1) as u64;
+        *budget -= records.len().div_ceil(knobs::backlog_records_per_unit()).max(1) as u64;
         for (key, _) in records {
             step.overlay.delete(step.scope.messages(), key);
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::consumer::State;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
@@ -22,11 +23,6 @@ use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, full, late, text};
 use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
-
-/// Messages that one entry moves to dead-letter streams.
-const MOVED_PER_ENTRY: usize = 64;
-/// Approximate limit on the bytes of those messages.
-const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
 
 /// The first of the headers that a dead letter gets.
 const STREAM_HEADER: &str = "atoll-stream";
@@ -160,7 +156,9 @@ impl StreamTable {
                     atoll_base::cov_mark!("a dead-letter stream was full");
                     break;
                 }
-                if count >= MOVED_PER_ENTRY || bytes >= MOVED_BYTES_PER_ENTRY {
+                if count >= knobs::dead_letters_per_entry()
+                    || bytes >= knobs::dead_letter_bytes_per_entry()
+                {
                     self.has_more_spent = true;
                     return Ok(());
                 }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use super::schedule::{MessageRecord, ScheduleState};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::Stop;
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
@@ -37,8 +38,6 @@ const KINDS_END: u8 = 4;
 
 /// A plan stays valid if the clock goes back by less than this.
 const CLOCK_SLACK_MS: u64 = 1000;
-/// The records of a deleted stream that one unit of the cleanup's budget deletes.
-const DELETED_PER_UNIT: u64 = 4;
 
 /// A place in an order: a rank, and the name of a schedule.
 type Position = (u64, Bytes);
@@ -194,12 +193,12 @@ impl ScheduleIndex {
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
-        let limit = (*budget * DELETED_PER_UNIT) as usize;
+        let limit = (*budget * knobs::control_records_per_unit()) as usize;
         let keys = self.dropped_keys(Lookup::of(stream, step)).take(limit + 1);
         let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
         self.dropped_from = keys.get(limit).map(|key| Bytes::copy_from_slice(key));
         keys.truncate(limit);
-        *budget -= keys.len() as u64 / DELETED_PER_UNIT;
+        *budget -= keys.len() as u64 / knobs::control_records_per_unit();
         for key in keys {
             step.overlay.delete(step.scope.messages(), key);
         }

@@ -11,8 +11,9 @@ use bytes::Bytes;
 
 use super::pull::check_count;
 use super::pull_read::{Space, message};
-use super::search::{Effort, LAST_SEARCH, SEARCHED_MAX, check_filters};
+use super::search::{Effort, check_filters, last_search};
 use super::subjects::Lookup;
+use crate::knobs;
 use crate::kv::{Stop, refuse};
 use crate::stream::state::StreamState;
 use crate::stream::table::text;
@@ -29,7 +30,8 @@ impl StreamState {
         let mut offsets = self.last_offsets(lookup, filters, range.end, now)?;
         offsets.retain(|offset| *offset >= range.start);
         offsets.sort_unstable();
-        let (mut space, mut effort) = (Space::new(limit), Effort::new(SEARCHED_MAX));
+        let (mut space, mut effort) =
+            (Space::new(limit), Effort::new(knobs::searched_messages_max()));
         let (mut fresh, mut passed) = (Vec::new(), 0);
         for offset in &offsets {
             let found = lookup.message(*offset)?;
@@ -72,8 +74,8 @@ impl StreamState {
                     all.insert(subject, summary);
                 }
                 read += 1;
-                if all.len() > LAST_OF_EACH_MAX || read > LAST_SEARCH.subjects {
-                    let (name, read_max) = (text(lookup.name), LAST_SEARCH.subjects);
+                if all.len() > LAST_OF_EACH_MAX || read > last_search().subjects {
+                    let (name, read_max) = (text(lookup.name), last_search().subjects);
                     let text = format!(
                         "the filters match over {LAST_OF_EACH_MAX} subjects of {name}, or span over \
                          {read_max}"
@@ -82,7 +84,8 @@ impl StreamState {
                 }
             }
         }
-        let (mut offsets, mut effort) = (Vec::with_capacity(all.len()), Effort::new(SEARCHED_MAX));
+        let (mut offsets, mut effort) =
+            (Vec::with_capacity(all.len()), Effort::new(knobs::searched_messages_max()));
         let mut looks_back = self.may_have_expired_out_of_order(now);
         for (subject, summary) in all {
             let mut last = Some(summary.last);

@@ -24,7 +24,7 @@ use atoll_base::{Code, Failure, Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
 use super::pull_state::{PullState, REPORTED};
-use super::search::{LAST_SEARCH, check_filters};
+use super::search::{check_filters, last_search};
 use super::subjects::Lookup;
 use crate::counters::FormatRules;
 use crate::doubts::LEADER_SKEW_MS;
@@ -251,7 +251,7 @@ impl StreamState {
                 let meter = Meter::new(u64::MAX);
                 let reads = meter.on(&*step.overlay);
                 let lookup = Lookup { scope: step.scope, reads: &reads, name };
-                let found = self.last_match(lookup, &options.filters, LAST_SEARCH);
+                let found = self.last_match(lookup, &options.filters, last_search());
                 step.charge(meter.bytes());
                 found?.unwrap_or(self.next)
             }

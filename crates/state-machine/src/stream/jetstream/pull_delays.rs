@@ -14,6 +14,7 @@ use super::search::Effort;
 use super::subjects::Lookup;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::Stop;
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
@@ -25,8 +26,6 @@ use crate::stream::state::StreamState;
 
 /// How often a delay is checked that is over by only one of the possible times.
 const DISPUTED_DELAY_POLL_MS: u64 = 5000;
-/// The messages that one `Take` passes beyond those that it names.
-const PASSED_MAX: usize = 1000;
 
 impl StreamState {
     /// Moves the cursor past a message and opens it. Returns false if it was removed, or is deferred.
@@ -109,7 +108,7 @@ impl StreamState {
         }
         let selection = Selection::of(names.1, pull);
         let (mut effort, mut cursor, mut delayed) =
-            (Effort::new(PASSED_MAX), self.next, Vec::new());
+            (Effort::new(knobs::passed_per_take()), self.next, Vec::new());
         for found in self.candidates(lookup, &pull.options.filters, consumer.cursor..self.next) {
             let found = found?;
             step.charge(PAIR_BYTES + found.stored.len() as u64);

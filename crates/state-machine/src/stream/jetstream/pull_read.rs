@@ -13,10 +13,11 @@ use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
 use super::pull_state::{PullState, is_selected};
-use super::search::{Effort, LAST_SEARCH, SEARCHED_MAX, check_filters};
+use super::search::{Effort, check_filters, last_search};
 use super::subjects::{Found, Lookup};
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
+use crate::knobs;
 use crate::kv::{Stop, check_size};
 use crate::metered::Meter;
 use crate::overlay::STEP_BYTES;
@@ -27,16 +28,6 @@ use crate::stream::consumers::delay::Now;
 use crate::stream::consumers::usage::UsageTotals;
 use crate::stream::records::stored::{decode, decode_intact};
 use crate::stream::state::StreamState;
-
-/// Soft limit on the bytes of the messages, consumers or subjects of a response.
-const PAGE_BYTES_MAX: u64 = 1 << 20;
-const CONSUMERS_PER_PAGE: u64 = 256;
-/// Subjects that one page looks at.
-const SUBJECTS_PER_PAGE: usize = 10_000;
-/// Up to so many subjects, a scan tests whether its filters match all of them.
-const FEW_SUBJECTS: u64 = 64;
-/// More new messages than this at once end the wait of a scan, whatever their subjects.
-const NEW_MESSAGES_MAX: usize = 256;
 
 /// The subjects of a stream's messages from some offset on. The scans that wait for one stream share
 /// them, as long as no command is applied.
@@ -222,7 +213,7 @@ impl Space {
 
     pub(super) fn admits(&mut self, found: &Found) -> bool {
         let bytes = self.bytes + found.stored.len() as u64;
-        let fits = self.messages > 0 && (self.bytes == 0 || bytes <= PAGE_BYTES_MAX);
+        let fits = self.messages > 0 && (self.bytes == 0 || bytes <= knobs::pull_page_bytes_max());
         (self.messages, self.bytes) = (if fits { self.messages - 1 } else { 0 }, bytes);
         fits
     }
@@ -267,9 +258,9 @@ impl StreamState {
         let all = self.consumers.range(from.clone()..);
         let all = all.filter_map(|(name, found)| pull_info(name, found, now));
         let mut bytes = 0;
-        let page = all.take(limit.min(CONSUMERS_PER_PAGE) as usize).take_while(|info| {
+        let page = all.take(limit.min(knobs::consumers_per_page()) as usize).take_while(|info| {
             bytes += info.cost();
-            bytes <= PAGE_BYTES_MAX
+            bytes <= knobs::pull_page_bytes_max()
         });
         PullResponse::Consumers(page.collect())
     }
@@ -283,7 +274,7 @@ impl StreamState {
         let filters = std::slice::from_ref(filter);
         self.check_extended(lookup.name)?;
         check_filters(filters)?;
-        let last = self.last_match(lookup, filters, LAST_SEARCH)?;
+        let last = self.last_match(lookup, filters, last_search())?;
         let Some(offset) = self.last_unexpired(lookup, filter, last, now)? else { return Ok(None) };
         Ok(Some(message(lookup, lookup.message(offset)?)?))
     }
@@ -304,7 +295,7 @@ impl StreamState {
             if matches(filter, &subject) {
                 counts.push((subject.clone(), summary.count));
             }
-            if seen == SUBJECTS_PER_PAGE || bytes >= PAGE_BYTES_MAX {
+            if seen == knobs::subjects_per_page() || bytes >= knobs::pull_page_bytes_max() {
                 return Ok(PullResponse::Subjects { counts, resume: Some(subject) });
             }
         }
@@ -332,7 +323,7 @@ impl StreamState {
         lookup: Lookup<'_>,
         from: u64,
     ) -> Result<Option<BTreeSet<Bytes>>, MachineError> {
-        let (mut subjects, mut effort) = (BTreeSet::new(), Effort::new(NEW_MESSAGES_MAX));
+        let (mut subjects, mut effort) = (BTreeSet::new(), Effort::new(knobs::new_messages_max()));
         for found in self.candidates(lookup, &[], from..self.next) {
             let found = found?;
             if !effort.admits(&found) {
@@ -379,7 +370,7 @@ impl StreamState {
         };
         let (mut resume, mut more, mut counted_to) = (None, 0, self.next);
         let needs_reading = self.may_have_expired_out_of_order(now.earliest);
-        let mut effort = Effort::new(SEARCHED_MAX);
+        let mut effort = Effort::new(knobs::searched_messages_max());
         for found in self.candidates(lookup, selection.filters, from..self.next) {
             let found = found?;
             if !effort.admits(&found) {
@@ -418,7 +409,7 @@ impl StreamState {
         (space, page): (&mut Space, &mut Vec<Message>),
         now: Now,
     ) -> Result<u64, MachineError> {
-        let (mut effort, mut read) = (Effort::new(SEARCHED_MAX), 0);
+        let (mut effort, mut read) = (Effort::new(knobs::searched_messages_max()), 0);
         for offset in offsets {
             let found = lookup.message(offset?)?;
             let has_expired = self.has_expired(lookup, &found, now.earliest)?;
@@ -471,7 +462,7 @@ impl StreamState {
         if selection.filters.is_empty() {
             return Ok(true);
         }
-        if self.extended.as_ref().is_none_or(|it| it.subjects > FEW_SUBJECTS) {
+        if self.extended.as_ref().is_none_or(|it| it.subjects > knobs::few_subjects()) {
             return Ok(false);
         }
         for pair in lookup.summaries(b">", &[]) {

@@ -13,6 +13,7 @@ use super::search::{Effort, check_filters};
 use super::subjects::{self, Found, Lookup};
 use super::ttl;
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::Stop;
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
@@ -21,9 +22,6 @@ use crate::stream::records::record;
 use crate::stream::records::stored::next_message;
 use crate::stream::state::{Restore, StreamState};
 use crate::stream::table::StreamTable;
-
-/// Messages that one `Remove` looks at.
-const REMOVED_MAX: usize = 1000;
 
 impl StreamState {
     /// Removes a message and settles it in every consumer. The caller must then deliver to workers.
@@ -219,7 +217,8 @@ impl StreamTable {
         check_filters(filters)?;
         let stream = self.live_mut(name)?;
         stream.check_extended(name)?;
-        let (mut effort, mut resume, mut all) = (Effort::new(REMOVED_MAX), range.end, Vec::new());
+        let (mut effort, mut resume, mut all) =
+            (Effort::new(knobs::removed_per_command()), range.end, Vec::new());
         for found in stream.candidates(Lookup::of(name, step), filters, range) {
             let found = found?;
             if !effort.admits(&found) {

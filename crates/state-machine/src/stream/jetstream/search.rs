@@ -10,17 +10,15 @@ use bytes::Bytes;
 use super::pull_state::is_selected;
 use super::subjects::{Found, Lookup, is_literal};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::{Stop, refuse};
 use crate::stream::state::StreamState;
 use crate::stream::table::text;
 
-/// Messages that one search reads.
-pub(crate) const SEARCHED_MAX: usize = 2000;
-/// Approximate limit on their bytes.
-const SEARCHED_BYTES_MAX: usize = 8 << 20;
 /// The limits of the search for a last message, unless a command makes many searches.
-pub(crate) const LAST_SEARCH: SearchLimits =
-    SearchLimits { messages: SEARCHED_MAX, subjects: 100_000 };
+pub(crate) fn last_search() -> SearchLimits {
+    SearchLimits { messages: knobs::searched_messages_max(), subjects: 100_000 }
+}
 
 /// What the search for a last message may read.
 #[derive(Clone, Copy)]
@@ -43,7 +41,7 @@ impl Effort {
 
     /// Counts a message. Returns false if the search has to stop before it.
     pub(crate) fn admits(&mut self, found: &Found) -> bool {
-        let is_within = self.messages_left > 0 && self.bytes < SEARCHED_BYTES_MAX;
+        let is_within = self.messages_left > 0 && self.bytes < knobs::searched_bytes_max();
         self.messages_left = self.messages_left.saturating_sub(1);
         self.bytes += found.stored.len();
         is_within

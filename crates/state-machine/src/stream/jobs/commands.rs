@@ -11,6 +11,7 @@ use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use crate::error::MachineError;
+use crate::knobs;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
@@ -20,9 +21,6 @@ use crate::stream::records::record;
 use crate::stream::records::stored::{decode, next_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, full, text};
-
-/// One purge ends after messages of this many bytes, with [`PAIR_BYTES`] more for each consumer.
-const PURGED_BYTES_MAX: u64 = 512 << 10;
 
 /// The message with the delay that makes it due at `due`.
 pub(crate) fn due_at(message: NewMessage, due: Timestamp, step: &Step<'_, '_>) -> NewMessage {
@@ -145,7 +143,7 @@ impl StreamTable {
         let bytes_per_job = PAIR_BYTES * (1 + stream.consumers.len() as u64);
         job.offset = job.offset.max(stream.first);
         let (mut count, mut bytes) = (0, 0);
-        while bytes < PURGED_BYTES_MAX
+        while bytes < knobs::purged_bytes_max()
             && let Some((offset, stored)) =
                 next_message(step.scope, &*step.overlay, target, job.offset)?
             && offset < before
@@ -157,7 +155,7 @@ impl StreamTable {
         }
         step.charge(bytes);
         self.deliver_all(target, step)?;
-        let rest = (bytes >= PURGED_BYTES_MAX).then_some((job.offset, before));
+        let rest = (bytes >= knobs::purged_bytes_max()).then_some((job.offset, before));
         Ok(QueueReply::Purged { count, rest })
     }
 

@@ -9,6 +9,7 @@ use atoll_storage::{Direction, Engine};
 use bytes::Bytes;
 
 use crate::error::{MachineError, damaged};
+use crate::knobs;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::HeadReads;
 use crate::state_machine::StateMachine;
@@ -21,8 +22,6 @@ use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{no_consumer, text};
 
-/// A query ends after reading this many bytes of messages.
-const READ_BYTES_MAX: u64 = 1 << 20;
 /// Precedes the last error of a job that has yet to become a dead letter.
 const SPENT: &str = "no tries are left, and the job waits for room in the dead-letter stream";
 
@@ -68,7 +67,7 @@ impl StateMachine {
         }
         let view = engine.view();
         let (whole, heads) = (&*view, HeadReads(&*view));
-        let meter = Meter::new(READ_BYTES_MAX);
+        let meter = Meter::new(knobs::job_read_bytes_max());
         let reads = meter.on(&heads);
         let lookup = Lookup { scope: &self.scope, reads: &reads, name };
         let listing = Listing { query, stream, consumer, lookup, meter: &meter, now };
@@ -211,7 +210,7 @@ impl Listing<'_> {
             SelectJobs::List(_, limit) => limit.clamp(1, JOBS_PER_PAGE_MAX),
             SelectJobs::Count | SelectJobs::CountDead => u64::MAX,
         };
-        found.jobs.len() as u64 >= limit || self.meter.bytes() >= READ_BYTES_MAX
+        found.jobs.len() as u64 >= limit || self.meter.bytes() >= knobs::job_read_bytes_max()
     }
 }
 

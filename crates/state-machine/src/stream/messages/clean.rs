@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
+use crate::knobs;
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Reads;
@@ -24,18 +25,8 @@ use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::{Restore, StreamState};
 use crate::stream::table::StreamTable;
 
-/// Messages that one entry removes, plus one for each that it appended or settled.
-const REMOVED_PER_ENTRY: u64 = 64;
 /// What it costs of that budget when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
-/// Deferred messages whose wait one entry ends or restarts. They have their own budget, so that
-/// many that are due at once hold up no other cleanup.
-const DEFERRED_PER_ENTRY: u64 = 512;
-/// The part of that budget that one consumer may use.
-const DEFERRED_PER_CONSUMER: u64 = 64;
-/// Once the deleted consumers of a stream have had this many open messages, its other pull consumers
-/// are left to the next cleanup.
-const DROPPED_OPEN_MAX: usize = 10_000;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
 #[derive(Clone, Copy)]
@@ -138,7 +129,7 @@ impl StreamTable {
             }
         }
         self.move_spent(step)?;
-        let mut budget = REMOVED_PER_ENTRY + std::mem::take(&mut self.handled);
+        let mut budget = knobs::removed_per_entry() + std::mem::take(&mut self.handled);
         while let Some((at, _)) = self.ages.first()
             && *at <= step.expiry_time
         {
@@ -147,8 +138,8 @@ impl StreamTable {
         }
         let names: Vec<Bytes> = self.removable.iter().cloned().collect();
         // Long sweeps have their own budget, so that they hold up no limit of another stream.
-        let mut sweep_budget = REMOVED_PER_ENTRY;
-        let mut deferred_budget = DEFERRED_PER_ENTRY;
+        let mut sweep_budget = knobs::removed_per_entry();
+        let mut deferred_budget = knobs::deferred_per_entry();
         for name in names {
             if budget == 0 {
                 break;
@@ -172,7 +163,7 @@ impl StreamTable {
         let mut open = 0;
         let mut deleted = Vec::new();
         for (consumer, found) in &stream.consumers {
-            if !has_budget || found.pull.is_none() || open < DROPPED_OPEN_MAX {
+            if !has_budget || found.pull.is_none() || open < knobs::dropped_open_max() {
                 open += found.open().len();
                 deleted.push(consumer.clone());
             }
@@ -265,7 +256,7 @@ impl StreamTable {
             while *budget > 0 && found.advance_delay(now, |offset| end(offset, step))? {
                 *budget -= 1;
             }
-            let (allowed, mut advanced) = (DEFERRED_PER_CONSUMER.min(*deferred_budget), 0);
+            let (allowed, mut advanced) = (knobs::deferred_per_consumer().min(*deferred_budget), 0);
             while advanced < allowed
                 && (found.advance_deferred(name, retention, step)?
                     || found.defer_delayed(name, step)?)

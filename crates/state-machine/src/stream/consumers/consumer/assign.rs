@@ -7,14 +7,11 @@ use bytes::Bytes;
 use super::{Consumer, Member, Open, State};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
+use crate::knobs;
 use crate::lock::Step;
 use crate::stream::consumers::delay::{Delay, Now};
-use crate::stream::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
+use crate::stream::{BLOCKED_MAX, DELAYED_MAX};
 
-/// Messages that all consumers pass in one entry without a delivery, with
-/// [`Feature::BoundedAssignment`]. Beyond that, each call passes one. The cleanup continues after
-/// them.
-const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
 /// A large message counts once more for each so many bytes that its read is charged.
 const PASSED_BYTES: u64 = 32 << 10;
 
@@ -39,7 +36,7 @@ pub(in crate::stream) struct Given {
 impl Consumer {
     /// Assigns deliverable messages to free workers, and then those that wait at busy workers.
     /// `end` is the next offset of the stream `name`, `take` reads the message at an offset, and
-    /// `passed` counts against [`PASSED_PER_ENTRY`]. Workers end up with at most `allowance` more
+    /// `passed` counts against [`knobs::passed_per_entry`]. Workers end up with at most `allowance` more
     /// messages; if that is negative, busy workers lose messages that wait.
     pub(in crate::stream) fn deliver(
         &mut self,
@@ -96,7 +93,7 @@ impl Consumer {
                     && self.next_deliverable(name, step).is_none()
                 {
                     *passed += 1 + ((step.overlay.cost() - cost_before) / PASSED_BYTES) as usize;
-                    if *passed >= PASSED_PER_ENTRY {
+                    if *passed >= knobs::passed_per_entry() {
                         break;
                     }
                 }
@@ -195,10 +192,10 @@ impl Consumer {
 
     /// Whether another message may be in progress.
     pub(super) fn has_room(&self, rules: FormatRules) -> bool {
-        self.open.len() < OPEN_MAX + self.delayed.len() + self.blocked(rules)
+        self.open.len() < knobs::open_window() + self.delayed.len() + self.blocked(rules)
     }
 
-    /// The messages in memory that wait for their key and don't count against [`OPEN_MAX`].
+    /// The messages in memory that wait for their key and don't count against [`knobs::open_window`].
     fn blocked(&self, rules: FormatRules) -> usize {
         match self.by_key && rules.has(Feature::BlockedMessageLimit) {
             true => self.open.len() - self.keys.len(),

@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::{Consumer, Open, State};
 use crate::error::MachineError;
+use crate::knobs;
 use crate::lock::Step;
-use crate::stream::LOOKED_AT_MAX;
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::records::lookup::Lookup;
 
@@ -111,7 +111,7 @@ impl Consumer {
         from: u64,
     ) -> Result<(Vec<OpenJob>, Option<u64>), MachineError> {
         let mut all = Vec::new();
-        for (&offset, open) in self.open.range(from..).take(LOOKED_AT_MAX + 1) {
+        for (&offset, open) in self.open.range(from..).take(knobs::jobs_looked_at_max() + 1) {
             let due = if let State::Delayed { due, .. } = open.state { Some(due) } else { None };
             let error = self.errors.get(&offset).cloned();
             all.push(OpenJob {
@@ -123,7 +123,7 @@ impl Consumer {
             });
         }
         let deferred = backlog.into_iter().flat_map(|lookup| self.backlog.messages(lookup, from));
-        for message in deferred.take(LOOKED_AT_MAX + 1) {
+        for message in deferred.take(knobs::jobs_looked_at_max() + 1) {
             let message = message?;
             let state = match message.wait {
                 None => JobState::Waiting,
@@ -134,8 +134,8 @@ impl Consumer {
             all.push(OpenJob { offset, state, failures, due: wait.map(|it| it.due()), error });
         }
         all.sort_by_key(|it| it.offset);
-        let next = all.get(LOOKED_AT_MAX).map(|it| it.offset);
-        all.truncate(LOOKED_AT_MAX);
+        let next = all.get(knobs::jobs_looked_at_max()).map(|it| it.offset);
+        all.truncate(knobs::jobs_looked_at_max());
         Ok((all, next))
     }
 
