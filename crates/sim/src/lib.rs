@@ -31,6 +31,7 @@ mod extra;
 mod fabric;
 pub mod faults;
 pub mod history;
+mod knobs;
 pub mod leaderless;
 pub mod marks;
 mod mix;

@@ -23,6 +23,8 @@ pub struct Options {
     /// The optional parts of the run. The seed chooses them only in a run without a script that is
     /// not steered towards a bug.
     pub extras: Option<Vec<Extra>>,
+    /// The knobs that are tiny, in a run with [`Extra::Knobs`].
+    pub knobs: Option<Vec<String>>,
     /// The number of events after which the run stops as unfinished.
     pub steps_max: u64,
     /// The length of the fault phase.
@@ -46,6 +48,7 @@ impl Options {
             nodes: None,
             faults: FaultKind::ALL.to_vec(),
             extras: None,
+            knobs: None,
             steps_max: 20_000_000,
             duration: None,
             shell_bug: None,

@@ -11,6 +11,7 @@ use crate::check::Violation;
 use crate::errors;
 use crate::faults::FaultKind;
 use crate::history;
+use crate::knobs;
 use crate::mix::Focus;
 use crate::network::NetworkCounts;
 use crate::options::Options;
@@ -36,6 +37,8 @@ pub struct Outcome {
     pub simulated: Duration,
     /// What was counted.
     pub counts: Counts,
+    /// The knobs that were tiny, each as `name=value`.
+    pub knobs: Vec<String>,
     /// Injected faults, by kind.
     pub faults: BTreeMap<FaultKind, u64>,
     /// Rare branches that were taken.
@@ -127,6 +130,7 @@ fn run_recorded(
 ) -> (Outcome, BTreeMap<&'static str, u64>) {
     atoll_base::injected_bug::inject(options.injected_bug);
     atoll_base::cov_mark::start();
+    let knobs = knobs::shrink(options);
     let mut world = None;
     let mut go = || {
         let world = world.insert(World::new(options, focus));
@@ -142,7 +146,8 @@ fn run_recorded(
     };
     let finished = catch_unwind(AssertUnwindSafe(|| errors::kept_during(&mut go)));
     let marks = atoll_base::cov_mark::take();
-    let mut outcome = Outcome { seed: options.seed, marks, ..Outcome::default() };
+    knobs::reset();
+    let mut outcome = Outcome { seed: options.seed, knobs, marks, ..Outcome::default() };
     let mut counts = BTreeMap::new();
     if let Some(mut world) = world {
         counts = std::mem::take(&mut world.observer.leaderless.counts);

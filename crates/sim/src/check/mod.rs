@@ -35,6 +35,7 @@ pub mod logs;
 pub mod machines;
 pub(crate) mod marks;
 pub mod order;
+mod pages;
 pub(crate) mod placement;
 pub mod progress;
 pub mod pulling;

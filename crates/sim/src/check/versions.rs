@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use atoll_api::{Version, VersionId, Write};
+use atoll_api::{KeyEnd, Version, VersionId, Write};
 use atoll_base::{ReplicaId, Timestamp, VersionVector};
 use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
@@ -16,6 +16,7 @@ use atoll_replica::leaderless::Update;
 use atoll_state_machine::versions::{DeletedCollections, read_writes};
 use bytes::Bytes;
 
+use super::pages::Pages;
 use super::{Violation, require};
 
 struct Recorded {
@@ -42,6 +43,8 @@ pub struct Versions {
     /// What any completed request has written or read.
     acknowledged: VersionVector,
     digests: BTreeMap<Bytes, u64>,
+    counter_pages: Pages<Bytes>,
+    element_pages: Pages<(Bytes, Bytes)>,
     /// Values with the time at which they expire, or with none if a read has just found them expired.
     pub(crate) ttl_ends: Vec<(Bytes, Option<Timestamp>)>,
 }
@@ -102,8 +105,11 @@ impl Versions {
         if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) =
             request.op.plain()
         {
-            let update = seen.iter().next().and_then(|id| self.updates.get(&id));
-            let update = update.filter(|it| it.writes.windows(writes.len()).any(|w| w == writes));
+            let update = seen.iter().next().and_then(|id| {
+                let update = self.updates.get(&id)?;
+                let has_writes = update.writes.windows(writes.len()).any(|w| w == writes);
+                (has_writes || self.is_deleted_in_parts(writes, id, on_quorum)).then_some(update)
+            });
             let missing = || Violation::new("lost update", format!("{writes:?} is in no update"));
             seen.merge(&update.ok_or_else(missing)?.before);
         } else {
@@ -193,6 +199,34 @@ impl Versions {
         Ok(())
     }
 
+    /// Whether `writes` is one delete, whose range the updates of one replica cover without a gap.
+    /// The update `last` has the end of that range. Those in `earlier` precede the request.
+    fn is_deleted_in_parts(
+        &self,
+        writes: &[Write],
+        last: (ReplicaId, u64),
+        earlier: &VersionVector,
+    ) -> bool {
+        let [Write::Delete { key: start, end, replaces: wanted }] = writes else { return false };
+        if *end == KeyEnd::Single {
+            return false;
+        }
+        let mut ends = vec![end.clone()];
+        let updates = self.updates.range((last.0, 0)..=last).rev();
+        for (id, update) in updates.take_while(|((origin, n), _)| !earlier.has(*origin, *n)) {
+            for write in update.writes.iter().rev() {
+                let Write::Delete { key, end, replaces } = write else { continue };
+                if replaces == wanted && ends.contains(end) && key >= start {
+                    ends.push(KeyEnd::Until(key.clone()));
+                }
+            }
+            if *id == last && ends.len() == 1 {
+                return false;
+            }
+        }
+        ends.contains(&KeyEnd::Until(start.clone()))
+    }
+
     fn writes_in<'a>(&'a self, has: &'a VersionVector) -> impl Iterator<Item = Written<'a>> {
         let updates = self.updates.iter().filter(|((origin, n), _)| has.has(*origin, *n));
         updates.flat_map(|(&(origin, number), update)| {
@@ -221,11 +255,13 @@ impl Versions {
                 });
                 *found == wanted
             }
-            (LeaderlessOp::Counters(_), LeaderlessResult::Counters(page)) => {
-                page.items == counters(all())
+            (LeaderlessOp::Counters(query), LeaderlessResult::Counters(page)) => {
+                let wanted = counters(all());
+                self.counter_pages.is_part(query, page, &wanted, |(key, _)| key.clone())
             }
-            (LeaderlessOp::Elements(_), LeaderlessResult::Elements(page)) => {
-                page.items == elements(all())
+            (LeaderlessOp::Elements(query), LeaderlessResult::Elements(page)) => {
+                let wanted = elements(all());
+                self.element_pages.is_part(query, page, &wanted, Clone::clone)
             }
             _ => false,
         };

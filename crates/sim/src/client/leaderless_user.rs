@@ -27,14 +27,19 @@ const PAUSE_MS: u64 = 200;
 const FINAL_TIMEOUT: Duration = Duration::from_secs(1);
 const KEYS: [&str; 8] = ["a", "a\0", "ab", "b", "c", "d", "e", "f"];
 
+/// A request, and the only node that it goes to.
+type Job = (Option<NodeId>, LeaderlessRequest);
+
 pub(crate) struct LeaderlessUser {
-    requests: RequestSlots<LeaderlessOp>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     /// Values are padded to this length.
     value_bytes: usize,
     session: VersionVector,
     /// The versions last read of each key.
     contexts: BTreeMap<Bytes, Vec<VersionId>>,
+    /// Reads of the pages that follow those which were returned.
+    next_pages: Vec<LeaderlessOp>,
     /// The final reads that are left, and their nodes; `None` before they begin.
     final_reads: Option<Vec<(NodeId, LeaderlessRequest)>>,
 }
@@ -48,6 +53,7 @@ impl LeaderlessUser {
             value_bytes,
             session: VersionVector::EMPTY,
             contexts: BTreeMap::new(),
+            next_pages: Vec::new(),
             final_reads: None,
         }
     }
@@ -97,17 +103,21 @@ impl LeaderlessUser {
                 (node, request, Duration::from_millis(self.rng.range(1, PAUSE_MS)))
             }
         };
-        let (op, body) = (request.op.clone(), RequestBody::Leaderless(request));
+        let body = RequestBody::Leaderless(request.clone());
         let call = RetryingCall::new(shard.shard, body, timeout);
         ctx.record.others.0 += 1;
-        self.requests.start_call(slot, op, node.into_iter().fold(call, RetryingCall::to), ctx);
+        let call = node.into_iter().fold(call, RetryingCall::to);
+        self.requests.start_call(slot, (node, request), call, ctx);
     }
 
     fn next_request(&mut self) -> LeaderlessRequest {
         let rng = &mut self.rng.fork();
         let op = match rng.chance(1, 2) {
             true => LeaderlessOp::Write((0..rng.range(1, 3)).map(|_| self.write(rng)).collect()),
-            false => rng.pick(&all_reads()).expect("there are reads").clone(),
+            false => self
+                .next_pages
+                .pop()
+                .unwrap_or_else(|| rng.pick(&all_reads()).expect("there are reads").clone()),
         };
         let copies = match rng.below(9) {
             0..4 => Copies::One,
@@ -169,9 +179,9 @@ impl LeaderlessUser {
 }
 
 impl Caller for LeaderlessUser {
-    type Job = LeaderlessOp;
+    type Job = Job;
 
-    fn requests(&mut self) -> &mut RequestSlots<LeaderlessOp> {
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
         &mut self.requests
     }
 
@@ -184,8 +194,8 @@ impl Caller for LeaderlessUser {
         is_busy.then(|| "calls to the leaderless shard do not end".to_owned())
     }
 
-    fn settle(&mut self, outcome: SlotOutcome<LeaderlessOp>, ctx: &mut ClientContext<'_>) {
-        let (slot, op, end) = match outcome {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        let (slot, (node, request), end) = match outcome {
             SlotOutcome::Open => return,
             SlotOutcome::Free(slot) => return self.call(slot, ctx),
             SlotOutcome::Ended { slot, job, end, .. } => (slot, job, end),
@@ -194,11 +204,33 @@ impl Caller for LeaderlessUser {
             && let ResponseBody::Leaderless(response) = &**body
         {
             ctx.record.others.1 += 1;
-            self.observe(&op, response);
+            self.observe(&request.op, response);
+            match (next_page(&request.op, &response.result), &mut self.final_reads, node) {
+                (Some(op), Some(reads), Some(node)) => {
+                    reads.push((node, LeaderlessRequest { op, ..request }))
+                }
+                (op, ..) => self.next_pages.extend(op),
+            }
         } else if self.has_read_all() {
-            ctx.record.report("liveness", format!("the final read {op:?} failed: {end:?}"));
+            ctx.record.report("liveness", format!("the final read {request:?} failed: {end:?}"));
         }
         self.rest(slot, ctx);
+    }
+}
+
+/// The read that continues a list of counters or elements.
+fn next_page(op: &LeaderlessOp, result: &LeaderlessResult) -> Option<LeaderlessOp> {
+    let after = |query: &ListQuery, next: &Option<Bytes>| {
+        Some(ListQuery { cursor: next.clone()?, ..query.clone() })
+    };
+    match (op, result) {
+        (LeaderlessOp::Counters(query), LeaderlessResult::Counters(page)) => {
+            after(query, &page.next).map(LeaderlessOp::Counters)
+        }
+        (LeaderlessOp::Elements(query), LeaderlessResult::Elements(page)) => {
+            after(query, &page.next).map(LeaderlessOp::Elements)
+        }
+        _ => None,
     }
 }
 

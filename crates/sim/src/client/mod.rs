@@ -31,6 +31,7 @@ pub(crate) mod load;
 pub(crate) mod long_deleter;
 pub(crate) mod one_shots;
 pub(crate) mod operator;
+mod pages;
 mod past_reader;
 pub(crate) mod prober;
 pub(crate) mod puller;

@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
+use super::record::is_reply_lost;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::Violation;
@@ -82,6 +83,7 @@ pub(crate) struct RangeUser {
     expiring: ExpiringKey,
     /// What is left to do after the workload has ended.
     last_tasks: Option<Vec<Task>>,
+    has_stopped: bool,
 }
 
 impl RangeUser {
@@ -99,6 +101,7 @@ impl RangeUser {
             known: Continuity::default(),
             expiring: ExpiringKey::default(),
             last_tasks: None,
+            has_stopped: false,
         }
     }
 
@@ -344,14 +347,14 @@ impl Caller for RangeUser {
 
     fn pending_work(&self) -> Option<String> {
         let task = self.task.as_ref().map(|(task, _)| task);
-        let task = task.or(self.last_tasks.as_ref()?.last())?;
+        let task = task.or(self.last_tasks.as_ref()?.last()).filter(|_| !self.has_stopped)?;
         Some(format!("{task:?} of key {:?} has no result", self.key))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Bytes>, ctx: &mut ClientContext<'_>) {
         let checked = match outcome {
             SlotOutcome::Open => return,
-            SlotOutcome::Free(_) if self.attempt(ctx).is_some() => return,
+            SlotOutcome::Free(_) if self.has_stopped || self.attempt(ctx).is_some() => return,
             SlotOutcome::Ended { job, end: End::Answered(body), .. } => {
                 self.on_response(job, *body, ctx)
             }
@@ -359,6 +362,11 @@ impl Caller for RangeUser {
                 if failure.retry == Retry::Never =>
             {
                 self.on_refusal(&failure, ctx.fabric.now())
+            }
+            SlotOutcome::Ended { end: End::Unknown(failure), .. } if is_reply_lost(&failure) => {
+                // The client no longer knows the state of its key, so it stops.
+                (self.task, self.has_stopped) = (None, true);
+                Ok(())
             }
             SlotOutcome::Free(_) | SlotOutcome::Ended { .. } => Ok(()),
         };

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use atoll_api::KeyValue;
+use atoll_api::{KeyEnd, KeyValue, Write};
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision, ShardId};
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::{Catalog, Descriptor, LeaderlessOp, RequestBody};
+use atoll_state_machine::knobs;
 
 use crate::check::Violation;
 use crate::check::bank::Bank;
@@ -128,6 +129,16 @@ impl Record {
         }
     }
 
+    /// As [`Self::check_failure`], for a request that may be too large.
+    pub(crate) fn check_failure_of(&mut self, request: &RequestBody, failure: &Failure) {
+        if failure.code == Code::TooLarge && has_long_delete_beside_other_writes(request) {
+            // Allowed by docs/design/leaderless.md: "A delete beyond any of these sizes must be the
+            // only write of its request"
+            return atoll_base::cov_mark!("exempt: a long delete beside other writes was refused");
+        }
+        self.check_failure(failure);
+    }
+
     /// Decodes a pair, and reports a violation if it is corrupt.
     pub(crate) fn pair(&mut self, shard: ShardId, kv: &KeyValue) -> Option<Pair> {
         let key = decode_key(shard, &kv.key);
@@ -173,4 +184,25 @@ impl Record {
             self.note(bank.check(&accounts));
         }
     }
+}
+
+/// Whether a repeated command has failed because its shard had no room for the first reply. Only a
+/// tiny knob lets the few clients of a run fill a bucket of the archive.
+pub(super) fn is_reply_lost(failure: &Failure) -> bool {
+    let is_lost = failure.code == Code::SessionExpired && knobs::bucket_bytes_max() < 1 << 10;
+    if is_lost {
+        // Allowed by docs/design/state-machine.md: "its large sessions lose replies, and then its
+        // oldest ones"
+        atoll_base::cov_mark!("exempt: a full bucket of the archive lost a reply");
+    }
+    is_lost
+}
+
+/// Only tiny knobs make a delete of the workload's few counters and sets long.
+fn has_long_delete_beside_other_writes(request: &RequestBody) -> bool {
+    let RequestBody::Leaderless(request) = request else { return false };
+    let LeaderlessOp::Write(writes) = request.op.plain() else { return false };
+    let is_range_delete = |it: &Write| matches!(it, Write::Delete { end: KeyEnd::ToEnd, .. });
+    let long_bytes = knobs::delete_update_bytes_max().min(knobs::delete_skipped_bytes_max());
+    long_bytes < 1 << 10 && writes.len() > 1 && writes.iter().any(is_range_delete)
 }

@@ -16,7 +16,7 @@ use atoll_cluster::{
 };
 
 use super::retrying_call::{End, RetryingCall};
-use super::{ClientContext, jobs};
+use super::{ClientContext, jobs, pages};
 use crate::fabric::{Event, Token};
 use crate::network::Place;
 
@@ -55,6 +55,8 @@ struct Running<J> {
     /// When the newest attempt left.
     sent: Time,
     state: State,
+    /// The pages that a read has got so far.
+    pages: Option<ResponseBody>,
 }
 
 enum State {
@@ -132,7 +134,8 @@ impl<J> RequestSlots<J> {
     ) {
         let (sent, state) = (ctx.fabric.now(), State::BackingOff);
         let (deadline, id, child) = (sent.after(retrying.timeout), None, None);
-        self.slots[slot].job = Some(Running { job, retrying, id, child, deadline, sent, state });
+        self.slots[slot].job =
+            Some(Running { job, retrying, id, child, deadline, sent, state, pages: None });
         self.attempt(slot, ctx);
     }
 
@@ -219,16 +222,34 @@ impl<J> RequestSlots<J> {
                     self.leaders.insert(retrying.shard, node);
                 }
                 return match answer.body {
-                    Ok(body) => self.end(slot, Ok(body)),
+                    Ok(body) => self.on_response(slot, body, ctx),
                     Err(failure) => {
                         if !(retrying.may_be_denied && failure.code == Code::PermissionDenied) {
-                            ctx.record.check_failure(&failure);
+                            ctx.record.check_failure_of(&retrying.body, &failure);
                         }
                         self.on_failure(slot, Some(failure), ctx)
                     }
                 };
             }
         }
+        SlotOutcome::Open
+    }
+
+    fn on_response(
+        &mut self,
+        slot: usize,
+        response: ResponseBody,
+        ctx: &mut ClientContext<'_>,
+    ) -> SlotOutcome<J> {
+        let Some(running) = &mut self.slots[slot].job else { return SlotOutcome::Open };
+        let has_more = pages::ask_for_next(&mut running.retrying.body, &response);
+        let response = pages::join(running.pages.take(), response);
+        if !has_more {
+            return self.end(slot, Ok(response));
+        }
+        running.pages = Some(response);
+        running.deadline = ctx.fabric.now().after(running.retrying.timeout);
+        self.attempt(slot, ctx);
         SlotOutcome::Open
     }
 
