@@ -7,6 +7,7 @@ mod exemptions;
 mod failure_text;
 mod format_numbers;
 mod imports;
+mod knobs;
 pub(crate) mod layers;
 mod links;
 mod lints;
@@ -65,6 +66,7 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     exemptions::check(tree, &mut found);
     failure_text::check(tree, &mut found);
     format_numbers::check(tree, &mut found);
+    knobs::check(tree, &mut found);
     layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);
