@@ -40,7 +40,7 @@ jobs:
       - name: Toolchains
         run: |
           git config --global --add safe.directory '*'
-          rustup component add clippy rustfmt
+          rustup component add clippy llvm-tools rustfmt
           apt-get update -qq
           apt-get install -y -qq python3-venv default-jre-headless
       - uses: mamba-org/setup-micromamba@v2

@@ -62,3 +62,11 @@ pub(crate) fn require(command: &mut Command) -> Result<()> {
     ensure!(status.success(), "`{line}` ended with {status}");
     Ok(())
 }
+
+/// Runs a program, which must succeed, and returns what it prints.
+pub(crate) fn stdout_of(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} ended with {}: {errors}", output.status);
+    Ok(String::from_utf8(output.stdout)?)
+}

@@ -11,8 +11,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    clients, dist, image, lint, long_tests, proxies, python, quick_tests, releases, report,
-    scenarios, typescript, website,
+    clients, coverage, dist, image, lint, long_tests, proxies, python, quick_tests, releases,
+    report, scenarios, typescript, website,
 };
 
 /// The name of a step, and the function that runs it in the workspace's root.
@@ -66,6 +66,8 @@ pub(crate) const IMAGE: Step = ("three nodes from the container image", image::t
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const DEFAULT_BUILD: Step = ("a node with default features", python::test_default_build);
 pub(crate) const EXEMPTIONS: Step = ("exemptions of the checks", long_tests::reach_exemptions);
+pub(crate) const BUILD_COVERAGE: Step = ("build of the instrumented simulator", coverage::build);
+pub(crate) const COVERAGE: Step = ("code that no simulated run executes", coverage::check);
 pub(crate) const LIMITS: Step = ("limits that need much data", long_tests::reach_large_limits);
 pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
 pub(crate) const BUILD_BENCHMARK: Step = ("build of the benchmark", long_tests::build_benchmark);

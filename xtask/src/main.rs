@@ -7,6 +7,7 @@
 mod cargo;
 mod changed;
 mod clients;
+mod coverage;
 mod dist;
 mod flags;
 mod gate;
@@ -72,6 +73,8 @@ parts of `soak`:
   spark    the Python package's data source in a local Spark cluster; needs Java 17
   website  builds the site as `docs` does; tries its search in Chromium, and its OpenAPI description
   image    builds the container image, and runs the nodes of the Kubernetes manifest; needs root
+  coverage lists the code of the cores that no simulated run executes; needs LLVM's tools:
+           [--seed N] [--seeds 400]; [--record] accepts the result
   exemptions
            checks that the simulator and the tests of requests still need each of their exemptions
   limits   runs a node into the limits of the manual that need much data
@@ -129,6 +132,7 @@ fn run_steps(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
     let steps: &[Step] = match task {
         "changed" => return changed::run(root, arguments),
         "soak" => return soak::run(root, arguments),
+        "coverage" => return coverage::run(root, arguments),
         "dist" => return dist::run(root, arguments),
         "docs" => return website::run(root, arguments),
         "long" => return long_tests::run(root, arguments),

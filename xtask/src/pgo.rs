@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cargo::{self, require};
+use crate::cargo::{self, require, stdout_of};
 
 /// The training operations, for each protocol.
 const OPERATIONS: &str = "put,get,range,page,cas,watch,watch-shared,lock";
@@ -117,11 +117,6 @@ impl Paths {
 
 fn host_in(version: &str) -> Option<&str> {
     version.lines().find_map(|line| line.strip_prefix("host: "))
-}
-
-fn stdout_of(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
-    Ok(String::from_utf8(output.stdout)?)
 }
 
 #[cfg(test)]

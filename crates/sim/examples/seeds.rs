@@ -1,11 +1,14 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
 //! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]
-//! [only=leaderless] [mark=exempt] [with=knobs]`. With `mark`, each run lists its marks that begin with
-//! that word. `with` names all optional parts of the runs. `bug` also takes the name of an
-//! `InjectedBug`, in a build with the feature `injected-bugs`.
+//! [only=leaderless] [mark=exempt] [with=knobs] [knobs=bulk_bytes]`. With `mark`, each run lists its
+//! marks that begin with that word. `with` names all optional parts of the runs, and `knobs` all
+//! tiny knobs. `bug` also takes the name of an `InjectedBug`, in a build with the feature
+//! `injected-bugs`.
 
 use atoll_base::injected_bug::InjectedBug;
+use atoll_sim::check::Violation;
 use atoll_sim::{Extra, FaultKind, Options, Outcome, Script, ShellBug, run};
+use atoll_sim::{cache, jobs, subjects, transactions};
 
 /// The server's allocator.
 #[global_allocator]
@@ -43,11 +46,13 @@ fn main() {
                 let extras = names.map(|name| Extra::from_name(name).expect("a known part"));
                 options.extras = Some(extras.collect());
             }
+            "knobs" => options.knobs = Some(value.split(',').map(str::to_owned).collect()),
             "script" => {
                 let text = std::fs::read_to_string(value).expect("a script can be read");
                 options.script = Some(Script::read(&text).expect("a script").into());
             }
             "only" if value == "leaderless" => run = atoll_sim::leaderless::run,
+            "only" => run = model(value),
             "mark" => mark_prefix = Some(value.to_owned()),
             "go" => stop = false,
             "faults" => {
@@ -77,6 +82,7 @@ fn main() {
         let (trace, time, counts) = (outcome.trace, outcome.simulated, outcome.counts);
         println!("{outcome} trace {trace:016x} {time:?} {counts:?}");
         if !outcome.is_ok() {
+            println!("tiny knobs: {}", outcome.knobs.join(" "));
             failed += 1;
             if stop {
                 break;
@@ -85,4 +91,18 @@ fn main() {
     }
     println!("{failed} failed, {simulated:.0} s simulated, {events} events, marks {marks:?}");
     std::process::exit(i32::from(failed > 0));
+}
+
+/// Runs one of the models, which take only the seed from the options.
+fn model(name: &str) -> fn(&Options) -> Outcome {
+    fn outcome(options: &Options, violation: Option<Violation>) -> Outcome {
+        Outcome { seed: options.seed, violation, ..Outcome::default() }
+    }
+    match name {
+        "cache" => |it| outcome(it, cache::run_cache(it.seed, None).err()),
+        "jobs" => |it| outcome(it, jobs::run_job(it.seed, None).err()),
+        "subjects" => |it| outcome(it, subjects::run_subjects(it.seed, None).err()),
+        "transactions" => |it| outcome(it, transactions::run_transactions(it.seed, None).err()),
+        other => panic!("unknown model {other}"),
+    }
 }
