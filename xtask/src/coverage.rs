@@ -88,7 +88,7 @@ fn measure(root: &Path, first: u64, count: u64) -> Result<Report> {
 }
 
 fn compare(root: &Path, report: &Report) -> Result<()> {
-    let behind = report.files_behind(&fs::read_to_string(root.join(RECORD))?);
+    let behind = report.files_behind(&fs::read_to_string(root.join(RECORD)).context(RECORD)?);
     ensure!(
         behind.is_empty(),
         "{}\nlet a workload reach these lines; if no run can, `cargo x coverage --record` accepts them",

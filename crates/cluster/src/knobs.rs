@@ -26,6 +26,8 @@ atoll_base::knobs! {
     quick_rounds_free: u32 = 4, tiny [1, 2];
     /// The rounds of a snapshot before writes are delayed, in all other cases.
     rounds_free: u32 = 2, tiny [1];
+    /// The rounds of a snapshot during one delay. The first may see writes that were already in flight.
+    rounds_delayed: u32 = 3, tiny [2];
     /// The most results of a job's tasks that one transaction discards.
     discarded_results_per_txn: usize = 60, tiny [1, 2];
     /// Redirections that are followed without waiting.

@@ -26,8 +26,6 @@ use crate::call::unexpected;
 use crate::knobs;
 use crate::request::{RequestBody, ResponseBody, WRITES_DELAYED_MAX, WRITES_DELAYED_SHORT};
 
-/// Rounds during one delay. The first may see writes that were already in flight.
-const ROUNDS_DELAYED: u32 = 3;
 const DELAY_MIN: Duration = Duration::from_millis(20);
 /// Leaders accept the next delay after this multiple of the last one.
 const PAUSE_PER_DELAY: u32 = 4;
@@ -220,7 +218,7 @@ impl SnapshotRounds {
         let is_quick = self.delays == 0 && self.slowest_round() < DELAY_MIN;
         let rounds_free = if is_quick { knobs::quick_rounds_free() } else { knobs::rounds_free() };
         match self.delay {
-            Some(delay) if self.rounds >= ROUNDS_DELAYED => {
+            Some(delay) if self.rounds >= knobs::rounds_delayed() => {
                 self.delay_min = delay.time * 2;
                 self.release()
             }

@@ -41,10 +41,6 @@ atoll_base::knobs! {
     paged_reads_max: usize = 64, tiny [1, 2];
     /// Soft limit on the message bytes in one response.
     message_response_bytes_max: u64 = 1 << 20, tiny [1, 200];
-    /// Leases in one page of a list, at most.
-    leases_per_page: usize = 10_000, tiny [1, 2];
-    /// Locks in one response.
-    locks_per_page: u32 = 1000, tiny [1, 2];
 
     // Background work
     /// The expiries of leases and waits in one entry.
@@ -80,7 +76,7 @@ atoll_base::knobs! {
     /// A follower that is at most this many entries behind has caught up.
     caught_up_entries: u64 = 1000, tiny [5, 20];
     /// A follower takes no more old entries while it has this many bytes to apply.
-    unapplied_bytes_max: u64 = 64 << 20, tiny [4, 4 << 10];
+    replay_backlog_bytes_max: u64 = 64 << 20, tiny [4, 4 << 10];
     /// The log's budget for lagging replicas ends early at this many entries. Each costs about 80
     /// bytes of memory.
     held_entries_max: u64 = 1 << 20, tiny [5, 100];

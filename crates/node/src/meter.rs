@@ -11,8 +11,9 @@ use atoll_storage::{Direction, Engine};
 
 use crate::knobs;
 
-/// It also counts this many times what it has written, up to a limit per step. Otherwise a count
-/// would never reach the end of a shard that is being loaded, and the shard would not split.
+/// Besides [`knobs::count_bytes`], a lane counts this many times what it has written, up to a limit
+/// per step. Otherwise a count would never reach the end of a shard that is being loaded, and the
+/// shard would not split.
 pub(crate) const COUNT_PER_WRITTEN: u64 = 4;
 pub(crate) const COUNT_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const COUNT_PAUSE: Duration = Duration::from_millis(10);

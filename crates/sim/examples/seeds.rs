@@ -1,8 +1,8 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
 //! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]
 //! [only=leaderless] [mark=exempt] [with=knobs] [knobs=bulk_bytes]`. With `mark`, each run lists its
-//! marks that begin with that word. `with` names all optional parts of the runs, and `knobs` all
-//! tiny knobs. `bug` also takes the name of an `InjectedBug`, in a build with the feature
+//! marks that begin with that word. `with` names all optional parts of the runs, and `knobs` the
+//! tiny knobs of runs that have this part. `bug` also takes the name of an `InjectedBug`, in a build with the feature
 //! `injected-bugs`.
 
 use atoll_base::injected_bug::InjectedBug;

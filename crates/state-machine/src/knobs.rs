@@ -1,7 +1,8 @@
 //! The budgets, batch sizes and thresholds of the state machine; see [`atoll_base::knob`].
 //!
-//! Many of them decide what an entry changes, so all replicas must use the same values. A new
-//! production value then needs a `Feature` of a new format.
+//! A knob that is read while an entry is applied may decide what that entry changes, and all
+//! replicas must agree on that (APPLY-1). So a new production value for it needs a `Feature` of a
+//! new format.
 
 atoll_base::knobs! {
     // Keys and their history
@@ -55,9 +56,6 @@ atoll_base::knobs! {
     watch_index_steps_max: usize = 100_000, tiny [0, 3];
 
     // Sessions and fencing marks
-    /// The stored buckets that one command visits to expire sessions. Its time decides where it
-    /// begins.
-    swept_buckets: u64 = 256, tiny [1, 2];
     /// The sessions that an entry archives besides those that it may have added. So the surplus
     /// after a merge takes several entries.
     archived_per_entry: usize = 256, tiny [1];
@@ -115,11 +113,6 @@ atoll_base::knobs! {
     searched_messages_max: usize = 2000, tiny [1, 3];
     /// Approximate limit on the bytes that one search reads.
     searched_bytes_max: usize = 8 << 20, tiny [1, 200];
-    /// The search for a message that has not expired reads so many messages. Each message of a
-    /// publish may make one.
-    passed_expired_max: usize = 64, tiny [1, 2];
-    /// The search for a message that has not expired reads about so many bytes.
-    passed_expired_bytes_max: usize = 1 << 20, tiny [1, 200];
     /// The messages that one `Take` passes beyond those that it names.
     passed_per_take: usize = 1000, tiny [1, 3];
     /// Soft limit on the bytes of the messages, consumers or subjects of a response.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use regex::Regex;
 
 const CORES: [&str; 4] = ["raft", "state-machine", "node", "cluster"];
@@ -38,6 +38,7 @@ impl Report {
                 files.insert(name, File::read(record, &source)?);
             }
         }
+        ensure!(!files.is_empty(), "the counts name no file of the cores in {}", root.display());
         Ok(Self(files))
     }
 

@@ -12,7 +12,7 @@ use crate::tree::Tree;
 
 const LIST: &str = "xtask/src/tidy/constants.txt";
 const SOURCES: &str = r"^crates/(raft|replica|state-machine|node|cluster)/src/(.*)\.rs$";
-const CONSTANT: &str = r"^\s*(?:pub\S* )?const (\w+): (?:[ui](?:16|32|64|128)|usize)\b";
+const CONSTANT: &str = r"^\s*(?:pub(?:\(.*\))? )?const (\w+): (?:[ui](?:16|32|64|128)|usize)\b";
 const TIME: &str = r"(^|_)(MS|SECS|SECONDS|HOUR|DAY|TIMEOUTS|DOUBLINGS)(_|$)";
 
 pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {

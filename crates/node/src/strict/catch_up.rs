@@ -305,7 +305,8 @@ impl Replica {
         let unapplied = committed.saturating_sub(self.group.bytes_through(self.applied));
         let applies = self.state_machine().is_some() && self.read_retry_at.is_none();
         // Each pause wastes the appends in flight, so pauses are long and few.
-        let limit = knobs::unapplied_bytes_max() / if self.lagging.defers_replay { 4 } else { 1 };
+        let limit =
+            knobs::replay_backlog_bytes_max() / if self.lagging.defers_replay { 4 } else { 1 };
         self.lagging.defers_replay = applies && unapplied > limit;
         self.lagging.defers_replay
     }

@@ -40,6 +40,10 @@ use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::{CLOCK_POLL, TurnContext};
 
+/// Leases in one page of a list, at most. Callers take a shorter page for the last.
+const LEASES_PER_PAGE: usize = 10_000;
+/// Locks in one response.
+const LOCKS_PER_PAGE: u32 = 1000;
 /// The delay before a rejected proposal is retried.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The minimum interval between entries that trigger stream retention.
@@ -444,13 +448,13 @@ impl Timers {
                 with_extent(body, &[id], state_machine)
             }
             RequestBody::Leases { after, limit } => {
-                let limit = limit.min(knobs::leases_per_page());
+                let limit = limit.min(LEASES_PER_PAGE);
                 let leases = state_machine.leases_after(after, limit).map(|(id, _)| id).collect();
                 ResponseBody::Leases(leases)
             }
             RequestBody::Lock { lock } => ResponseBody::Lock(state_machine.lock(&lock)),
             RequestBody::Locks { from, limit } => {
-                let limit = limit.min(knobs::locks_per_page()) as usize;
+                let limit = limit.min(LOCKS_PER_PAGE) as usize;
                 ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
             }
             RequestBody::LeaseOwners { name } => ResponseBody::LeaseOwners(

@@ -27,6 +27,8 @@ use crate::state_machine::StateMachine;
 pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
 /// How often a shard that archives sessions needs an [`Op::ExpireSessions`](atoll_api::Op::ExpireSessions).
 pub const ARCHIVE_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The stored buckets that one such command visits. Its time decides where it begins.
+const SWEPT_BUCKETS: u64 = 256;
 
 impl StateMachine {
     /// Whether it has so many clients that it moves sessions from memory to the engine.
@@ -241,9 +243,9 @@ impl ApplyBatch<'_> {
 
     fn sweep(&mut self, unused_since: Timestamp) -> Result<u64, MachineError> {
         let step = unused_since.0 / ARCHIVE_SWEEP_INTERVAL.as_millis() as u64;
-        let (first, mut count) = (step * knobs::swept_buckets() % BUCKETS, 0);
-        let buckets = self.stored_buckets(&self.kv.scope, first, knobs::swept_buckets())?;
-        self.sessions.has_unswept_buckets = buckets.len() as u64 == knobs::swept_buckets();
+        let (first, mut count) = (step * SWEPT_BUCKETS % BUCKETS, 0);
+        let buckets = self.stored_buckets(&self.kv.scope, first, SWEPT_BUCKETS)?;
+        self.sessions.has_unswept_buckets = buckets.len() as u64 == SWEPT_BUCKETS;
         for (number, record) in buckets {
             let mut bucket = Bucket::decode(record.clone()).map_err(malformed(&self.kv.scope))?;
             let expired = bucket.expire(unused_since, self.kv.state.clock);

@@ -9,10 +9,14 @@ use bytes::Bytes;
 use super::subjects::{Found, Lookup, is_literal};
 use super::ttl;
 use crate::error::MachineError;
-use crate::knobs;
 use crate::stream::records::lookup::Results;
 use crate::stream::records::stored::decode;
 use crate::stream::state::{Restore, StreamState};
+
+/// The search for a message that has not expired reads so many messages, and about so many bytes.
+/// Each message of a publish may make one.
+const PASSED_MAX: usize = 64;
+const PASSED_BYTES_MAX: usize = 1 << 20;
 
 impl StreamState {
     /// Whether time removes messages of this stream.
@@ -74,7 +78,7 @@ impl StreamState {
                 // All earlier messages are older.
                 return Ok(None);
             }
-            if passed == knobs::passed_expired_max() || bytes >= knobs::passed_expired_bytes_max() {
+            if passed == PASSED_MAX || bytes >= PASSED_BYTES_MAX {
                 return Ok(last);
             }
             bytes += found.stored.len();

@@ -259,8 +259,10 @@ impl StreamState {
         let all = all.filter_map(|(name, found)| pull_info(name, found, now));
         let mut bytes = 0;
         let page = all.take(limit.min(knobs::consumers_per_page()) as usize).take_while(|info| {
+            // Callers take an empty page for the end of the list.
+            let is_first = bytes == 0;
             bytes += info.cost();
-            bytes <= knobs::pull_page_bytes_max()
+            is_first || bytes <= knobs::pull_page_bytes_max()
         });
         PullResponse::Consumers(page.collect())
     }
