@@ -303,6 +303,9 @@ bugs! {
     /// A counter forgets a sum of zero, so a delete misses additions that another one has seen in part.
     CounterDeletedTwice,
 
+    /// A leader switches its shard to the newest rules before the cluster is upgraded.
+    RulesBeforeUpgrade,
+
     /// A shard with entries and reads left is listed twice for the next turn.
     BusyShardListedTwice,
     /// After a restart, a log that conflicts with an installed snapshot is kept if it is longer.

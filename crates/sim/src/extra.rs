@@ -56,6 +56,8 @@ extras! {
     LongDeletes = "long-deletes", 20;
     /// Some budgets, batch sizes and thresholds of the cores are tiny.
     Knobs = "knobs", 50;
+    /// The cluster begins at a released format, and is upgraded under faults.
+    OldFormat = "old-format", 25;
 }
 
 impl Extra {

@@ -51,6 +51,7 @@ pub mod slow_move;
 mod timeline;
 pub mod trace;
 mod traffic;
+mod upgrades;
 pub mod value;
 mod world;
 

@@ -202,6 +202,7 @@ pub const ALL: &[&str] = &[
     "exempt: a cancelled addition kept its voter",
     "exempt: a change of voters needs a node that failed after its probe",
     "exempt: a change that waited beside a lasting fault was cancelled",
+    "exempt: a counter of an old format had no row at zero",
     "exempt: a damaged replica forgets its votes",
     "exempt: a damaged replica may return with an older state",
     "exempt: a damaged replica stayed in the in-sync set",

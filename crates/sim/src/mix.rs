@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use atoll_base::Rng;
 use atoll_base::injected_bug::InjectedBug;
+use atoll_base::{ClusterFormat, Feature, Rng};
 
+use crate::extra::Extra;
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::options::Options;
 use crate::regions::Regions;
 use crate::script::Script;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
+use crate::upgrades::Upgrades;
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
@@ -70,6 +72,8 @@ pub(crate) struct Mix {
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
     pub(crate) reactions: Vec<FaultKind>,
     pub(crate) regions: Regions,
+    /// Set if the cluster begins at a released format.
+    pub(crate) upgrades: Option<Upgrades>,
 }
 
 impl Mix {
@@ -104,13 +108,29 @@ impl Mix {
             settings.1.write_weight = HEAVY_WRITE_WEIGHT;
         }
         if shape.reshapes {
-            // These runs have the newest format, so all further sessions are in the archive.
+            // With an archive, sessions that don't fit into memory are not forgotten.
+            let has_archive = mix.first_format().has(Feature::SessionArchive);
             let has_one_shots = options.script.as_deref().is_some_and(Script::has_one_shots);
-            settings.1.state_machine.clients_max =
-                if has_one_shots || options.seed.is_multiple_of(2) { 2 } else { 100_000 };
+            let is_small = has_archive && (has_one_shots || options.seed.is_multiple_of(2));
+            settings.1.state_machine.clients_max = if is_small { 2 } else { 100_000 };
             mix.operator_pause = Duration::from_millis(50);
         }
         mix
+    }
+
+    /// The format with which the cluster is founded.
+    pub(crate) fn first_format(&self) -> ClusterFormat {
+        self.upgrades.as_ref().map_or(ClusterFormat::NEWEST, |it| it.first)
+    }
+
+    /// Lets the cluster begin at a released format that has its protocols and regions.
+    fn draw_upgrades(&mut self, shape: &Shape, rng: &mut Rng) {
+        let oldest = match shape.primary_backup {
+            _ if !self.regions.nodes.is_empty() => Feature::Regions.format(),
+            Some(_) => Feature::PrimaryBackup.format(),
+            None => ClusterFormat::FIRST,
+        };
+        self.upgrades = Some(Upgrades::random(rng, oldest, shape.duration));
     }
 
     fn draw(&mut self, options: &Options, shape: &mut Shape, rng: &mut Rng) {
@@ -119,6 +139,8 @@ impl Mix {
         self.has_half_failures = shape.nodes >= 3 && wants_half_failures(options);
         // The records of in-sync sets are in the catalog, which the operator bootstraps.
         shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
+        let upgrade_rng = options.rng_for(Extra::OldFormat).filter(|_| self.focus == Focus::Any);
+        shape.changes |= upgrade_rng.is_some();
         self.balances = shape.changes && rng.chance(1, 2);
         self.leaderless = (shape.changes && rng.chance(1, 2)).then_some(shape.replicas);
         self.retires_late = rng.chance(1, 8);
@@ -147,6 +169,9 @@ impl Mix {
             shape.replicas = 3;
             self.leaderless = self.leaderless.map(|_| shape.replicas);
             self.regions = Regions::random(seed, shape);
+        }
+        if let Some(mut rng) = upgrade_rng {
+            self.draw_upgrades(shape, &mut rng);
         }
     }
 

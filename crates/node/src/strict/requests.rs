@@ -257,7 +257,9 @@ impl Replica {
 
     /// Proposes the rules of the cluster's format, ahead of a command that is about to be queued.
     fn upgrade_rules(&mut self, turn: &mut TurnContext) {
-        if let Some(op) = self.state_machine().and_then(|it| it.rules_to_propose(turn.format))
+        let is_early = atoll_base::injected_bug!(RulesBeforeUpgrade);
+        let format = if is_early { ClusterFormat::NEWEST } else { turn.format };
+        if let Some(op) = self.state_machine().and_then(|it| it.rules_to_propose(format))
             && !self.is_pending(self.upgrade_proposed)
         {
             // A rejected proposal is repeated with the next command.

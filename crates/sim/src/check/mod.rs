@@ -24,6 +24,7 @@ pub mod effects;
 pub mod election;
 pub mod expiry;
 pub(crate) mod false_alarm;
+pub(crate) mod formats;
 pub mod holding;
 pub mod importing;
 pub mod in_sync;

@@ -1,9 +1,9 @@
 //! The catalog that the operator writes first, and the records of nodes that join later.
 
 use atoll_api::{PutOp, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Incarnation, KeyspaceId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Feature, Incarnation, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::Catalog;
-use atoll_cluster::catalog::{NextRecord, NodeRecord, Record, ShardRecord};
+use atoll_cluster::catalog::{ClusterRecord, NextRecord, NodeRecord, Record, ShardRecord};
 use atoll_cluster::plan::{self, BootstrapNode};
 use bytes::Bytes;
 
@@ -22,6 +22,9 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
         let record = Record::decode(&put.key, &put.value);
         !matches!(record, Ok(Some(Record::Shard(_) | Record::Next(_))))
     });
+    if shell.mix.upgrades.is_some() {
+        use_format(&mut txn, shell.mix.first_format());
+    }
     let mut records: Vec<Record> = Vec::new();
     for descriptor in &shell.founding {
         let min_in_sync = shell.shape.primary_backup.map_or(1, |it| it.min_in_sync);
@@ -41,6 +44,21 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
         TxnStep::Put(PutOp { key, value, ..PutOp::default() })
     }));
     txn
+}
+
+/// Changes the first records into those of a release with this format.
+fn use_format(txn: &mut TxnOp, format: ClusterFormat) {
+    txn.then.retain_mut(|step| {
+        let TxnStep::Put(put) = step else { return true };
+        match Record::decode(&put.key, &put.value) {
+            Ok(Some(Record::Cluster(cluster))) => {
+                put.value = Record::Cluster(ClusterRecord { format: format.0, ..cluster }).encode();
+                true
+            }
+            Ok(Some(Record::Node(_) | Record::Keyspace(_))) => true,
+            _ => format.has(Feature::Balancing),
+        }
+    });
 }
 
 /// Plans to register a node that the catalog lacks, if there is one.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Op, PutOp, Relation, Reply, TxnOp, TxnStep};
-use atoll_base::{NodeId, Rng, ShardId, Time, cov_mark};
+use atoll_base::{ClusterFormat, Feature, NodeId, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::KeyspaceRecord;
 use atoll_cluster::catalog::balance::{NodeMode, NodePolicy};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
@@ -34,6 +34,7 @@ use crate::check::placement;
 use crate::mix::Focus;
 use crate::script::{Change, Operating, Script};
 use crate::shape::Shape;
+use crate::upgrades;
 
 /// The timeout of one step.
 const STEP: Duration = Duration::from_secs(4);
@@ -155,6 +156,9 @@ impl Operator {
     /// The next change that the run needs, whatever else the operator does.
     fn required(&mut self, catalog: &Catalog, ctx: &ClientContext<'_>) -> Option<TxnOp> {
         let (shape, mix, ms) = (&ctx.shell.shape, &ctx.shell.mix, Duration::from_millis);
+        if let Some(txn) = next_upgrade(catalog, ctx) {
+            return Some(txn);
+        }
         // Most checkers follow shards that keep their ranges.
         let fixed = balance::update_keyspace(catalog, "default", |it| it.auto_split = false);
         let settings = balance::update_settings(catalog, |it| {
@@ -190,7 +194,8 @@ impl Operator {
         if let Some(txn) = regions.filter(|_| !ctx.record.is_closing) {
             return Some(txn);
         }
-        if let Some(replicas) = mix.leaderless.filter(|_| catalog.keyspace(LEADERLESS).is_none()) {
+        let is_missing = catalog.keyspace(LEADERLESS).is_none() && ctx.has(Feature::Leaderless);
+        if let Some(replicas) = mix.leaderless.filter(|_| is_missing) {
             let mut spec = KeyspaceSpec::new(LEADERLESS);
             (spec.protocol, spec.shards) = (Protocol::Leaderless, Some(1));
             spec.replicas = Some(replicas as u32);
@@ -389,6 +394,15 @@ impl Caller for Operator {
             self.start(ctx);
         }
     }
+}
+
+/// The next step of an upgrade that is due. Every run ends at the newest format.
+fn next_upgrade(catalog: &Catalog, ctx: &ClientContext<'_>) -> Option<TxnOp> {
+    let planned = ctx.shell.mix.upgrades.as_ref()?.wanted(ctx.fabric.now());
+    upgrades::next_step(
+        catalog,
+        if ctx.record.is_closing { ClusterFormat::NEWEST } else { planned },
+    )
 }
 
 fn toggle_drain(node: &mut NodePolicy) {

@@ -9,7 +9,7 @@ use atoll_api::{
     StreamReply, Token, Wait,
 };
 use atoll_base::{
-    ClientId, Code, Failure, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
+    ClientId, Code, Failure, Feature, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
 };
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
@@ -106,7 +106,8 @@ impl RangeUser {
     }
 
     fn choose(&mut self, ctx: &ClientContext<'_>) -> Option<Task> {
-        let (now, has_expiry) = (ctx.fabric.now(), ctx.shell.shape.has_expiry);
+        let now = ctx.fabric.now();
+        let has_expiry = ctx.shell.shape.has_expiry && ctx.has(Feature::ExpiryTimes);
         if let Some(tasks) = &mut self.last_tasks {
             return tasks.pop();
         }

@@ -227,6 +227,7 @@ impl<J> RequestSlots<J> {
                         if !(retrying.may_be_denied && failure.code == Code::PermissionDenied) {
                             ctx.record.check_failure_of(&retrying.body, &failure);
                         }
+                        let failure = ctx.await_upgrade(&retrying.body, failure);
                         self.on_failure(slot, Some(failure), ctx)
                     }
                 };

@@ -13,7 +13,7 @@ use atoll_api::{
     Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker,
     WorkerReport, WorkerState, dead_letters_of,
 };
-use atoll_base::{ClientId, Code, Rng, Sequence, ShardId};
+use atoll_base::{ClientId, Code, Feature, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
@@ -177,7 +177,8 @@ impl StreamUsers {
         }
         let published: usize = self.seen.iter().map(|it| it.published.len()).sum();
         let publishes = !ctx.record.is_closing && published < MESSAGES_MAX;
-        if self.has_cancels && publishes && slot < PUBLISHERS && self.rng.chance(1, 2) {
+        let may_cancel = self.has_cancels && ctx.has(Feature::QueuedJobs);
+        if may_cancel && publishes && slot < PUBLISHERS && self.rng.chance(1, 2) {
             return self.change_job(slot, ctx);
         }
         match slot {
@@ -384,7 +385,10 @@ impl StreamUsers {
             }
             (Job::Lease, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
                 self.members[slot].worker = Some(Worker { lease: id, number: 1 });
-                self.members[slot].reports = self.all_report || self.rng.chance(1, 2);
+                let can_report = ctx.has(Feature::WorkerReports);
+                self.all_report &= can_report;
+                self.members[slot].reports =
+                    can_report && (self.all_report || self.rng.chance(1, 2));
             }
             (Job::Join, _) => self.members[slot].is_joined = true,
             (Job::Take, ResponseBody::Stream(StreamQueryResponse::Deliveries(all))) => {

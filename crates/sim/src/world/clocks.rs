@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, cov_mark};
+use atoll_base::{Feature, NodeId, cov_mark};
 use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::{LIVENESS_BOUND, Phase, SimNode, World};
@@ -143,7 +143,10 @@ impl World {
 
     /// Describes a write with a TTL that has yet to succeed beside the lasting wrong clock.
     pub(super) fn missing_ttl_write(&self) -> Option<String> {
-        let is_tried = self.has_lasting_wrong_clock() && self.shell.mix.time_user_seed.is_some();
+        let format = self.record.catalog.format().max(self.shell.mix.first_format());
+        let has_user =
+            self.shell.mix.time_user_seed.is_some() && format.has(Feature::UnreliableDates);
+        let is_tried = self.has_lasting_wrong_clock() && has_user;
         (is_tried && self.record.time.ttl_written_at < self.healed)
             .then(|| "no write with a TTL succeeds beside one wrong clock".to_owned())
     }

@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
-use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
+use atoll_base::{Feature, LogIndex, NodeId, Rng, ShardId, Time};
 
 use crate::check::availability::Service;
 use crate::check::false_alarm::FalseAlarm;
@@ -217,6 +217,9 @@ impl World {
     }
 
     fn populate(&mut self) {
+        let keeps_zeros = self.shell.mix.first_format().has(Feature::ExactCounterDeletes);
+        self.observer.leaderless.checker.has_old_additions = !keeps_zeros;
+        self.observer.first_format = self.shell.mix.upgrades.as_ref().map(|it| it.first);
         for descriptor in &self.shell.founding {
             let voters = descriptor.members.iter().map(|member| member.node);
             self.observer.logs.voters(descriptor.shard, voters);

@@ -223,7 +223,7 @@ impl SimNode {
         // Without an operator the catalog is empty and names no format; the others need it at once.
         let shape = &shell.shape;
         if !shape.changes || shape.has_transfers || shape.reshapes || shape.has_pulls {
-            self.format = ClusterFormat::NEWEST;
+            self.format = self.format.max(shell.mix.first_format());
         }
         let format = self.format;
         if format > ClusterFormat::FIRST {

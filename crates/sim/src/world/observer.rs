@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{Event, EventKind};
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark};
+use atoll_base::{
+    ClusterFormat, Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark,
+};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_node::{LogWrite, Output};
@@ -21,7 +23,7 @@ use crate::check::logs::{Kept, Logs, Stage};
 use crate::check::machines::Machines;
 use crate::check::placement::Placement;
 use crate::check::regions::Expectations;
-use crate::check::{Violation, require};
+use crate::check::{Violation, formats, require};
 use crate::moment::{FaultTriggers, Moment};
 
 /// All observers.
@@ -42,6 +44,8 @@ pub(crate) struct Observer {
     pub(crate) leaderless: LeaderlessObserver,
     /// The newest catalog that any replica has applied.
     pub(super) catalog: Catalog,
+    /// Set if the cluster begins at a released format.
+    pub(super) first_format: Option<ClusterFormat>,
     /// The node that the catalog has just removed from the leaderless shard.
     pub(super) leaderless_removal: Option<NodeId>,
     pub(crate) triggers: FaultTriggers,
@@ -170,6 +174,9 @@ impl Observer {
             {
                 self.triggers.came(moment, node);
             }
+            if stage == Stage::Issued {
+                self.check_format(record)?;
+            }
             match record {
                 _ if Some(record.shard()) == self.leaderless.shard => match stage {
                     Stage::Issued => self.leaderless.on_record(node, record)?,
@@ -222,6 +229,17 @@ impl Observer {
             }
         }
         Ok(())
+    }
+
+    fn check_format(&self, record: &LogRecord) -> Result<(), Violation> {
+        let (Some(first), LogRecord::Entry { shard, entry }) = (self.first_format, record) else {
+            return Ok(());
+        };
+        let format = first.max(self.catalog.format());
+        match Some(*shard) == self.leaderless.shard {
+            true => formats::check_update(entry, format),
+            false => formats::check(entry, format),
+        }
     }
 
     fn message(&mut self, node: NodeId, message: &PeerMessage) -> Result<(), Violation> {

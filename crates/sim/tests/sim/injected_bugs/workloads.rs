@@ -10,6 +10,11 @@ fn is_caught_by(extra: Extra, injected_bug: InjectedBug, checkers: &[&str]) {
 }
 
 #[test]
+fn rules_of_a_format_that_the_cluster_lacks_are_caught() {
+    is_caught_by(Extra::OldFormat, InjectedBug::RulesBeforeUpgrade, &["formats"]);
+}
+
+#[test]
 fn commit_after_the_abort_of_its_ticket_is_caught() {
     is_caught_by(Extra::Tickets, InjectedBug::TicketAbortIgnored, &["tickets"]);
 }
