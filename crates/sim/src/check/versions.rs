@@ -121,6 +121,10 @@ impl Versions {
             });
             let missing = || Violation::new("lost update", format!("{writes:?} is in no update"));
             seen.merge(&update.ok_or_else(missing)?.before);
+            let must_know_all = is_quorum && writes.iter().any(replaces_all);
+            require(!must_know_all || seen.covers(on_quorum), "quorum", || {
+                format!("LEADERLESS-10: {writes:?} replaces {seen:?} after {on_quorum:?}")
+            })?;
         } else {
             require(!is_quorum || seen.covers(on_quorum), "quorum", || {
                 format!("LEADERLESS-10: read {seen:?} after {on_quorum:?}")
@@ -287,6 +291,14 @@ impl Versions {
         };
         self.ttl_ends.extend(expired.into_iter().map(|version| (version.value, None)));
         require(is_equal, "replay", || format!("LEADERLESS-5: {op:?} returned {response:?}"))
+    }
+}
+
+/// Whether the write is to remove all that a read would have returned.
+fn replaces_all(write: &Write) -> bool {
+    match write {
+        Write::Add { .. } | Write::Insert { .. } => false,
+        _ => write.context().is_none(),
     }
 }
 
