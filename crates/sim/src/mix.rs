@@ -40,6 +40,8 @@ pub(crate) enum Focus {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Mix {
     pub(crate) focus: Focus,
+    /// Whether the run is not steered towards a bug, which one checker is to catch.
+    pub(crate) is_ordinary: bool,
     /// The initial replicas of the leaderless shard, if there is one.
     pub(crate) leaderless: Option<usize>,
     /// Whether the balancer is on. The planner carries out operations either way.
@@ -86,6 +88,7 @@ impl Mix {
     ) -> Self {
         let mut rng = Rng::new(options.seed ^ MIX_SEED);
         let mut mix = Self { focus, operator_pause: Duration::from_millis(600), ..Self::default() };
+        mix.is_ordinary = options.is_ordinary();
         match (options.script.as_deref(), focus) {
             (Some(script), _) => {
                 script.apply(shape, settings);

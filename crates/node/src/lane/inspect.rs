@@ -74,6 +74,12 @@ impl Lane {
         sum
     }
 
+    /// The number of open watches of a replica.
+    #[must_use]
+    pub fn watches(&self, shard: ShardId) -> usize {
+        self.replicas.get(&shard).map_or(0, |replica| replica.watches.len())
+    }
+
     /// Returns the status of every replica of this lane.
     #[must_use]
     pub fn statuses(&self) -> Vec<ReplicaStatus> {

@@ -473,6 +473,12 @@ impl Logs {
         last.map_or(LogIndex::ZERO, |(index, _)| *index)
     }
 
+    /// The term of the entry at `index`, if that is known to be committed.
+    #[must_use]
+    pub fn committed_term(&self, shard: ShardId, index: LogIndex) -> Option<Term> {
+        self.committed_mark(shard, index).map(|mark| mark.term)
+    }
+
     /// Identifies an entry. A witness's entry without payload counts as the leader's original.
     fn mark(&self, shard: ShardId, entry: &Entry) -> Mark {
         let is_blank = entry.kind == EntryKind::Commands && entry.payload.is_empty();

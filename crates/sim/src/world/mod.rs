@@ -34,6 +34,7 @@ pub(crate) mod node;
 mod notable;
 pub(crate) mod observer;
 mod phases;
+mod replica_checks;
 mod sampling;
 
 use std::collections::BTreeMap;
@@ -399,7 +400,8 @@ impl World {
         }
         self.last_active = Some(self.nodes[i].id);
         let booted = self.nodes[i].boot(&mut self.fabric, &mut self.observer, &self.shell);
-        self.record.note(booted);
+        let checked = booted.and_then(|()| self.check_commits(&self.nodes[i]));
+        self.record.note(checked);
         self.observer.triggers.came(Moment::Boot, self.nodes[i].id);
     }
 
@@ -428,7 +430,9 @@ impl World {
         if scrutiny != CheckLevel::Glance {
             self.leaderless_vectors()?;
         }
+        self.check_watches()?;
         for node in &self.nodes {
+            self.check_commits(node)?;
             let (waiting, unsynced) = node.backlogs();
             let observer = &mut self.observer;
             observer.bounds.size(node.id, "inputs of a lane", waiting as u64, 5_000)?;

@@ -91,6 +91,8 @@ pub(crate) struct Running {
     /// The lanes that have released each dropped keyspace.
     pub(super) dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
     pub(super) beats: u64,
+    /// Since when it has run without a link from any peer.
+    pub(super) cut_off_at: Option<Time>,
 }
 
 struct SimLane {
@@ -215,6 +217,7 @@ impl SimNode {
             view: Catalog::new(),
             dropped: BTreeMap::new(),
             beats: 0,
+            cut_off_at: None,
         });
         fabric.trace_line(format_args!("n{} boots, life {}", self.id, self.life.0));
         self.give_all(|| Input::Health(health.clone()), fabric);

@@ -1,0 +1,90 @@
+//! Checks of what single replicas hold at an inspection.
+//!
+//! Clients notice these faults only if another fault follows, or if they wait for long.
+
+use std::time::Duration;
+
+use atoll_base::{NodeId, ShardId};
+use atoll_node::Lane;
+use atoll_raft::RaftCore;
+
+use super::{SimNode, World};
+use crate::check::{Violation, require};
+use crate::network::Place;
+
+/// A replica that is cut off ends its watches within this many election timeouts, plus
+/// [`LINK_MARGIN`]. A leader needs up to two of them to step down.
+const WATCH_TIMEOUTS: u32 = 5;
+/// A quiesced replica begins to wait only when its links have failed.
+const LINK_MARGIN: Duration = Duration::from_secs(1);
+
+impl World {
+    /// RAFT-4: what a replica takes for committed is what its leaders have committed.
+    pub(super) fn check_commits(&self, node: &SimNode) -> Result<(), Violation> {
+        if !self.shell.mix.is_ordinary {
+            return Ok(());
+        }
+        for (shard, _, core) in cores(node).filter(|(.., it)| it.commit() >= it.first_index()) {
+            let index = core.commit();
+            let held = core.term_at(index);
+            let committed = self.observer.logs.committed_term(shard, index);
+            require(committed.is_none() || held == committed, "committed entries stay", || {
+                format!(
+                    "shard {shard} entry {index}: node {} takes one of {held:?} for committed, \
+                     its leaders one of {committed:?}",
+                    node.id
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// WATCH-7: a node that is cut off keeps no watch of a shard that may change elsewhere.
+    pub(super) fn check_watches(&mut self) -> Result<(), Violation> {
+        let now = self.fabric.now();
+        let bound = self.shell.settings.0.election_timeout_min * WATCH_TIMEOUTS + LINK_MARGIN;
+        for i in (0..self.nodes.len()).filter(|_| self.shell.mix.is_ordinary) {
+            let is_cut_off = self.is_cut_off(self.nodes[i].id);
+            let node = &mut self.nodes[i];
+            let is_waiting = is_cut_off && node.paused_until <= now;
+            let Some(running) = &mut node.running else { continue };
+            running.cut_off_at = is_waiting.then(|| running.cut_off_at.unwrap_or(now));
+            let Some(since) = running.cut_off_at.filter(|it| now.since(*it) > bound) else {
+                continue;
+            };
+            for (shard, lane, core) in cores(node) {
+                require(lane.watches(shard) == 0 || leads_alone(core), "watch", || {
+                    format!(
+                        "WATCH-7: node {} is cut off since {since:?}, and keeps a watch of shard \
+                         {shard}",
+                        node.id
+                    )
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_cut_off(&self, node: NodeId) -> bool {
+        let mut peers = self.nodes.iter().filter(|peer| peer.id != node);
+        peers.all(|peer| self.fabric.network.is_cut(Place::Node(peer.id), Place::Node(node)))
+    }
+}
+
+fn cores(node: &SimNode) -> impl Iterator<Item = (ShardId, &Lane, &RaftCore)> {
+    node.lanes().flat_map(|lane| {
+        lane.conditions().filter_map(move |(shard, ..)| Some((shard, lane, lane.core(shard)?)))
+    })
+}
+
+/// Whether no other replica can have replaced this one as the leader.
+fn leads_alone(core: &RaftCore) -> bool {
+    let membership = core.membership();
+    let is_alone = match core.in_sync() {
+        Some(record) => record.nodes.len() == 1,
+        None => {
+            membership.nodes().into_iter().all(|it| it == core.id() || !membership.is_voter(it))
+        }
+    };
+    core.is_leader() && is_alone
+}
