@@ -58,6 +58,8 @@ extras! {
     Knobs = "knobs", 50;
     /// The cluster begins at a released format, and is upgraded under faults.
     OldFormat = "old-format", 25;
+    /// Nodes fail for seconds, one after the other.
+    Outages = "outages", 20;
 }
 
 impl Extra {

@@ -45,6 +45,8 @@ pub(crate) enum Event {
     EndFault(usize),
     /// A node boots.
     Boot { node: NodeId, life: Life },
+    /// A node gets the next of `left` commands that were on their way when it was cut off.
+    Burst { node: NodeId, left: u32 },
     /// Faults stop.
     Heal,
     /// The periodic checks run.

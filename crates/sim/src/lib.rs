@@ -39,6 +39,7 @@ pub mod models;
 pub mod moment;
 pub mod network;
 pub mod options;
+mod outages;
 pub mod queue;
 mod regions;
 pub mod run;

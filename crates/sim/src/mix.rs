@@ -8,6 +8,7 @@ use atoll_base::{ClusterFormat, Feature, Rng};
 use crate::extra::Extra;
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::options::Options;
+use crate::outages;
 use crate::regions::Regions;
 use crate::script::Script;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
@@ -74,6 +75,8 @@ pub(crate) struct Mix {
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
     pub(crate) reactions: Vec<FaultKind>,
     pub(crate) regions: Regions,
+    /// Set if nodes fail for seconds, one after the other.
+    pub(crate) outages_seed: Option<u64>,
     /// Set if the cluster begins at a released format.
     pub(crate) upgrades: Option<Upgrades>,
 }
@@ -140,6 +143,12 @@ impl Mix {
         let seed = options.seed;
         shape.primary_backup = PrimaryBackupShape::random(seed, shape.nodes);
         self.has_half_failures = shape.nodes >= 3 && wants_half_failures(options);
+        let has_all_faults = options.faults == FaultKind::ALL && self.focus == Focus::Any;
+        let outage_rng = options.rng_for(Extra::Outages);
+        if let Some(mut rng) = outage_rng.filter(|_| has_all_faults && shape.nodes > 1) {
+            self.has_half_failures |= shape.nodes >= 3 && rng.chance(1, 2);
+            self.outages_seed = Some(rng.next_u64());
+        }
         // The records of in-sync sets are in the catalog, which the operator bootstraps.
         shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
         let upgrade_rng = options.rng_for(Extra::OldFormat).filter(|_| self.focus == Focus::Any);
@@ -213,6 +222,9 @@ impl Mix {
             cuts.for_each(|cut| schedule.insert(cut.clone()));
             if kinds.contains(&FaultKind::Lasting) {
                 schedule.add_lasting(rng, scale);
+            }
+            if let Some(seed) = self.outages_seed {
+                outages::add(&mut schedule, scale, &mut Rng::new(seed));
             }
             return schedule;
         }

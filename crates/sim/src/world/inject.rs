@@ -121,7 +121,10 @@ impl World {
                     });
                 self.fabric.network.part(&left, &right);
             }
-            Fault::Isolate { target, clients } => self.isolate(target, clients),
+            Fault::Isolate { target, clients } => {
+                self.isolate(target, clients);
+                self.begin_burst();
+            }
             Fault::OneWay { target, direction } => self.cut_one_way(target, direction),
             Fault::Ring => self.cut_to_ring(),
             Fault::Bridge { middle } => self.cut_to_bridge(middle),

@@ -14,6 +14,7 @@
 //! ([`false_alarms`]).
 
 mod agents;
+mod bursts;
 mod catalog;
 mod changed_copy;
 mod clocks;
@@ -271,6 +272,9 @@ impl World {
             };
             self.record.note(splits::check_in(&catalog, &child, engine_of));
         }
+        if let Some(node) = self.observer.install.take() {
+            self.on_install(node);
+        }
         if let Some(node) = self.observer.leaderless_removal.take() {
             self.on_leaderless_removal(node);
         }
@@ -355,6 +359,7 @@ impl World {
             Event::EndFault(i) => self.end_fault(i),
             Event::Boot { node, .. } if self.nodes[index(node)].running.is_some() => {}
             Event::Boot { node, .. } => self.boot(index(node)),
+            Event::Burst { node, left } => self.continue_burst(node, left),
             Event::Heal => self.heal(),
             Event::Inspect => {
                 let checked = self.inspect();

@@ -284,9 +284,19 @@ impl SimNode {
 
     /// Gives a lane a request whose response is ignored.
     pub(super) fn request(&mut self, shard: ShardId, body: RequestBody, fabric: &mut Fabric) {
+        self.request_until(shard, body, Time::MAX, fabric);
+    }
+
+    /// The same with a deadline on the node's clock.
+    pub(super) fn request_until(
+        &mut self,
+        shard: ShardId,
+        body: RequestBody,
+        deadline: Time,
+        fabric: &mut Fabric,
+    ) {
         let (origin, id) = (CallerId(u64::MAX), fabric.now().0);
-        let request =
-            ShardRequest { origin, id, shard, epoch: Epoch::ZERO, deadline: Time::MAX, body };
+        let request = ShardRequest { origin, id, shard, epoch: Epoch::ZERO, deadline, body };
         self.give(self.lane_of(shard), Input::Requests(vec![request]), fabric);
     }
 

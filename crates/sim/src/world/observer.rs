@@ -48,6 +48,8 @@ pub(crate) struct Observer {
     pub(super) first_format: Option<ClusterFormat>,
     /// The node that the catalog has just removed from the leaderless shard.
     pub(super) leaderless_removal: Option<NodeId>,
+    /// The node that has just installed a snapshot.
+    pub(super) install: Option<NodeId>,
     pub(crate) triggers: FaultTriggers,
 }
 
@@ -173,6 +175,7 @@ impl Observer {
                 && let Some(moment) = moment_of(record)
             {
                 self.triggers.came(moment, node);
+                self.install = self.install.or((moment == Moment::Install).then_some(node));
             }
             if stage == Stage::Issued {
                 self.check_format(record)?;
