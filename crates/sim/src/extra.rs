@@ -58,6 +58,8 @@ extras! {
     Knobs = "knobs", 50;
     /// The cluster begins at a released format, and is upgraded under faults.
     OldFormat = "old-format", 25;
+    /// A follower restarts without a log write that it has acknowledged.
+    LostWrites = "lost-writes", 20;
     /// Nodes fail for seconds, one after the other.
     Outages = "outages", 20;
 }

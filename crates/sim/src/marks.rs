@@ -21,6 +21,7 @@ pub const ALL: &[&str] = &[
     "a dead-letter stream was full",
     "a delayed message was checked by the true time",
     "a descriptor changed during bootstrap",
+    "a disk lost its latest write",
     "a failed assertion quarantined a replica",
     "a failed backup left the in-sync set",
     "a follower did not quiesce under an unmonitored leader",

@@ -77,6 +77,8 @@ pub(crate) struct Mix {
     pub(crate) regions: Regions,
     /// Set if nodes fail for seconds, one after the other.
     pub(crate) outages_seed: Option<u64>,
+    /// Set if followers lose writes that they have acknowledged.
+    pub(crate) lost_writes_seed: Option<u64>,
     /// Set if the cluster begins at a released format.
     pub(crate) upgrades: Option<Upgrades>,
 }
@@ -149,6 +151,9 @@ impl Mix {
             self.has_half_failures |= shape.nodes >= 3 && rng.chance(1, 2);
             self.outages_seed = Some(rng.next_u64());
         }
+        let may_damage = has_all_faults && !self.has_half_failures && shape.replicas >= 3;
+        let loss_rng = options.rng_for(Extra::LostWrites).filter(|_| may_damage);
+        self.lost_writes_seed = loss_rng.map(|mut rng| rng.next_u64());
         // The records of in-sync sets are in the catalog, which the operator bootstraps.
         shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
         let upgrade_rng = options.rng_for(Extra::OldFormat).filter(|_| self.focus == Focus::Any);

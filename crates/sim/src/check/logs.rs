@@ -314,6 +314,25 @@ impl Logs {
         lost.entries.extend(before.entries);
     }
 
+    /// The disk of `node` loses the entry at `index` without a trace.
+    pub fn lose(&mut self, node: NodeId, shard: ShardId, index: LogIndex) {
+        let copy = self.copies.entry((Stage::Durable, shard, node)).or_default();
+        let lost = self.lost.entry((shard, node)).or_default();
+        lost.entries.extend(copy.entries.remove_entry(&index));
+    }
+
+    /// Whether the durable log of `node` has the entry with this index and term.
+    #[must_use]
+    pub fn is_durable(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        (index, term): (LogIndex, Term),
+    ) -> bool {
+        let copy = self.copies.get(&(Stage::Durable, shard, node));
+        copy.and_then(|copy| copy.entries.get(&index)).is_some_and(|mark| mark.term == term)
+    }
+
     /// Replaces the copies by `now`, except compacted entries. Returns the previous durable copy.
     fn restart(&mut self, node: NodeId, shard: ShardId, mut now: Copy) -> Copy {
         let before = self.copies.insert((Stage::Durable, shard, node), now.clone());

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{LaneId, LogIndex, NodeId, Rng, ShardId};
+use atoll_base::{LaneId, LogIndex, NodeId, Rng, ShardId, Term};
 use atoll_node::LogWrite;
 use atoll_node::health::LogProgress;
 use atoll_storage::log::SEGMENTS_BEFORE_REWRITE;
@@ -65,6 +65,20 @@ impl SimLog {
 
     pub(crate) fn older(&self) -> Option<Location> {
         self.older
+    }
+
+    pub(super) fn newest(&self) -> Option<Location> {
+        self.newest
+    }
+
+    /// The entries of the write in progress, unless it has none, or has other records too.
+    pub(super) fn only_entries(&self) -> Option<Vec<(ShardId, LogIndex, Term)>> {
+        let records = self.writing.iter().flat_map(|(_, write)| &write.batch.records);
+        let entries = records.map(|record| match record {
+            LogRecord::Entry { shard, entry } => Some((*shard, entry.index, entry.term)),
+            _ => None,
+        });
+        entries.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty())
     }
 
     /// Queues a lane's write.

@@ -31,6 +31,7 @@ mod leaderless;
 mod leaderless_observer;
 mod links;
 pub(crate) mod log;
+mod lost_writes;
 pub(crate) mod node;
 mod notable;
 pub(crate) mod observer;
@@ -130,6 +131,8 @@ pub(crate) struct World {
     /// The node whose code has run last.
     last_active: Option<NodeId>,
     lasting: Option<Lasting>,
+    /// See [`lost_writes::random_times`].
+    lost_write_times: Vec<Time>,
     service: Service,
     /// The last liveness probe of each shard.
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
@@ -164,6 +167,7 @@ impl World {
             None => mix.schedule(&mut rng, scale, &options.faults),
         };
         shape.damages_logs = schedule.faults.iter().any(|planned| planned.kind.damages_logs())
+            || mix.lost_writes_seed.is_some()
             || mix.leaderless.is_some() && mix.reactions.contains(&FaultKind::LostStretch);
         let mut network = Network::new(rng.fork(), shape.network);
         network.use_distances(mix.regions.distances(shape.clients));
@@ -204,6 +208,7 @@ impl World {
             fault_target: None,
             last_active: None,
             lasting: None,
+            lost_write_times: Vec::new(),
             service: Service::default(),
             probes: BTreeMap::new(),
             phase: Phase::Safety,
@@ -225,6 +230,9 @@ impl World {
         for descriptor in &self.shell.founding {
             let voters = descriptor.members.iter().map(|member| member.node);
             self.observer.logs.voters(descriptor.shard, voters);
+        }
+        if let Some(seed) = self.shell.mix.lost_writes_seed {
+            self.lost_write_times = lost_writes::random_times(self.healed, &mut Rng::new(seed));
         }
         for i in 0..self.nodes.len() {
             self.boot(i);
@@ -301,6 +309,7 @@ impl World {
             let it = &self.nodes[index(node)];
             let had_damaged_values = it.damaged_shards.is_some() || it.lost_engine.is_some();
             line.contains("replica is damaged") && it.is_damaged
+                || line.contains("replica lacks entries") && it.has_lost_write
                 || line.contains("a value is damaged") && had_damaged_values
         });
         if !is_explained {
@@ -389,8 +398,12 @@ impl World {
     }
 
     fn log_done(&mut self, node: NodeId) {
+        let to_lose = self.write_to_lose(node);
         let it = &mut self.nodes[index(node)];
         let done = it.log_done(&mut self.fabric, &mut self.observer, &self.shell);
+        if let (Some(entries), Ok(None)) = (to_lose, &done) {
+            return self.lose_write(node, &entries);
+        }
         let Ok(Some(reason)) = done else { return self.record.note(done.map(drop)) };
         atoll_base::cov_mark!("a node aborted because its disk failed");
         self.fabric.trace_line(format_args!("n{node} aborts: {reason}"));

@@ -65,6 +65,8 @@ pub(crate) struct SimNode {
     pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
     pub(super) has_lost_log: bool,
+    /// Its disk has lost an acknowledged write without a trace.
+    pub(super) has_lost_write: bool,
     /// It does not poll its peers for the catalog until then.
     pub(super) uninformed_until: Time,
     pub(crate) turns: u64,
@@ -126,6 +128,7 @@ impl SimNode {
             must_rebuild: false,
             lost_engine: None,
             has_lost_log: false,
+            has_lost_write: false,
             uninformed_until: Time::ZERO,
             turns: 0,
             rng,
