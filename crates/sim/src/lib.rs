@@ -30,6 +30,7 @@ mod errors;
 mod extra;
 mod fabric;
 pub mod faults;
+mod full_quotas;
 pub mod history;
 mod knobs;
 pub mod leaderless;

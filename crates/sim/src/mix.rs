@@ -7,6 +7,7 @@ use atoll_base::{ClusterFormat, Feature, Rng};
 
 use crate::extra::Extra;
 use crate::faults::{FaultKind, Scale, Schedule};
+use crate::full_quotas::FullQuotas;
 use crate::options::Options;
 use crate::outages;
 use crate::regions::Regions;
@@ -79,6 +80,7 @@ pub(crate) struct Mix {
     pub(crate) outages_seed: Option<u64>,
     /// Set if followers lose writes that they have acknowledged.
     pub(crate) lost_writes_seed: Option<u64>,
+    pub(crate) full_quotas: FullQuotas,
     /// Set if the cluster begins at a released format.
     pub(crate) upgrades: Option<Upgrades>,
 }
@@ -186,6 +188,9 @@ impl Mix {
             shape.replicas = 3;
             self.leaderless = self.leaderless.map(|_| shape.replicas);
             self.regions = Regions::random(seed, shape);
+        }
+        if let Some(mut rng) = options.rng_for(Extra::FullQuotas) {
+            self.full_quotas = FullQuotas::random(&mut rng, shape.duration);
         }
         if let Some(mut rng) = upgrade_rng {
             self.draw_upgrades(shape, &mut rng);

@@ -297,10 +297,15 @@ impl RangeUser {
     }
 
     fn on_refusal(&mut self, failure: &Failure, now: Time) -> Result<(), Violation> {
-        let Some((task, _)) = self.task.take() else { return Ok(()) };
+        let Some((task, began)) = self.task.take() else { return Ok(()) };
         let first = self.first_reply.take();
         ensure(first.is_none(), || format!("{failure} after {first:?}"))?;
         match (task, failure.code) {
+            // It is repeated until the keyspace is within its quota again.
+            (task, Code::DiskFull) => {
+                self.task = Some((task, began));
+                Ok(())
+            }
             // Allowed by docs/operations.md: "The oldest history is deleted when any limit is
             // exceeded."
             (Task::Read(Some(_)), Code::Compacted) => {

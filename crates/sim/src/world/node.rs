@@ -628,7 +628,11 @@ impl SimNode {
         shell.corrupt_request(&mut request);
         running.clients.insert(request.origin, client);
         let lane = self.lane_of(request.shard);
-        self.give(lane, Input::Requests(vec![request]), fabric);
+        let input = match shell.mix.full_quotas.refusal(self.id, &request, fabric.now()) {
+            Some(refusal) => Input::RefusedUnlessRepeated(Box::new((request, refusal))),
+            None => Input::Requests(vec![request]),
+        };
+        self.give(lane, input, fabric);
     }
 
     /// A client's connection is gone.
