@@ -81,6 +81,8 @@ pub(crate) struct Mix {
     /// Set if followers lose writes that they have acknowledged.
     pub(crate) lost_writes_seed: Option<u64>,
     pub(crate) full_quotas: FullQuotas,
+    /// Whether removed members return before their replicas are retired.
+    pub(crate) has_returns: bool,
     /// Set if the cluster begins at a released format.
     pub(crate) upgrades: Option<Upgrades>,
 }
@@ -159,10 +161,11 @@ impl Mix {
         // The records of in-sync sets are in the catalog, which the operator bootstraps.
         shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
         let upgrade_rng = options.rng_for(Extra::OldFormat).filter(|_| self.focus == Focus::Any);
-        shape.changes |= upgrade_rng.is_some();
+        self.has_returns = has_all_faults && options.rng_for(Extra::Returns).is_some();
+        shape.changes |= upgrade_rng.is_some() || self.has_returns;
         self.balances = shape.changes && rng.chance(1, 2);
         self.leaderless = (shape.changes && rng.chance(1, 2)).then_some(shape.replicas);
-        self.retires_late = rng.chance(1, 8);
+        self.retires_late = rng.chance(1, 8) || self.has_returns;
         self.has_raft_scratch = rng.chance(1, 2);
         self.reactions = options.faults.iter().copied().filter(|_| rng.chance(1, 2)).collect();
         shape.imported = shape::imported(seed);

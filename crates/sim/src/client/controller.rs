@@ -164,6 +164,9 @@ impl Controller {
             self.tasks.entry(id).and_modify(|task| task.catalog = ctx.record.catalog.clone());
             self.advance(id, ctx);
         }
+        if ctx.shell.mix.has_returns && !ctx.record.is_closing {
+            self.send_overtaken_retires(&ctx.record.catalog);
+        }
         let now = ctx.fabric.now();
         if self.next_round.take_if(|at| *at <= now).is_some() {
             let id = self.spawn(Work::Round(Reports::new(), Vec::new()), ctx);
@@ -191,6 +194,18 @@ impl Controller {
         }
     }
 
+    /// Sends some of the delayed retire requests whose nodes are members again.
+    fn send_overtaken_retires(&mut self, catalog: &Catalog) {
+        self.retires.retain(|request @ (shard, node, _)| {
+            let role = catalog.live_shard(*shard).and_then(|it| it.role_of((*node)?));
+            let is_sent = role.is_some() && self.rng.chance(1, 3);
+            if is_sent {
+                self.queued.push_back((Job::Repeat, query(*request)));
+            }
+            !is_sent || self.rng.chance(3, 4)
+        });
+    }
+
     fn operations(&self) -> impl Iterator<Item = &Operation> {
         self.tasks.values().filter_map(|task| match &task.work {
             Work::Operate(planner, _) => Some(planner.operation()),
@@ -216,6 +231,9 @@ impl Controller {
             if !self.retires.contains(&request) {
                 self.retires.truncate(RETIRES_MAX - 1);
                 self.retires.push_front(request);
+            }
+            if ctx.shell.mix.has_returns {
+                ctx.record.unretired = request.1.map(|node| (request.0, node));
             }
             // The node may be a member again before it gets the request.
             if !ctx.record.is_closing && (ctx.shell.mix.retires_late || self.rng.chance(1, 3)) {

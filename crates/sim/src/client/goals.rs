@@ -46,6 +46,18 @@ impl Goals<'_, '_> {
         }
     }
 
+    /// Adds a node that has left a shard to it again, in any role.
+    pub(super) fn of_return(&mut self, (shard, node): (ShardId, NodeId)) -> Option<Goal> {
+        let descriptor = self.catalog.live_shard(shard).filter(|it| it.role_of(node).is_none())?;
+        let has_leader = descriptor.protocol != Protocol::Leaderless;
+        let role = match self.rng.below(3) {
+            0 if has_leader && !self.ctx.shell.shape.damages_logs => Role::Witness,
+            0 | 1 => Role::Learner,
+            _ => Role::Voter,
+        };
+        Some(Goal::Members(node, Some(shard), MemberGoal::Add(role)))
+    }
+
     fn of_range(&mut self) -> Option<Goal> {
         let key = key_of(self.rng.range(1, u64::from(USERS)) as u8);
         let shard = self.catalog.shard_of(self.catalog.keyspace(SCRATCH)?.record.id, &key)?;

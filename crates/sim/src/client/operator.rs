@@ -269,8 +269,10 @@ impl Operator {
             ctx.fabric.trace_line(format_args!("operator: cancel {}", it.id));
             return operation::cancel(catalog, it.id).ok()?;
         }
+        let unretired = ctx.record.unretired.take();
         let mut goals = Goals { catalog, ctx, rng: &mut self.rng, is_scripted: self.is_scripted };
-        let goal = goals.choose(self.change_next.take());
+        let first = self.change_next.take();
+        let goal = unretired.and_then(|it| goals.of_return(it)).or_else(|| goals.choose(first));
         let wait = Duration::from_millis(*self.rng.pick(&[0, 500, 4_000])?);
         let goal = goal.filter(|_| running.len() < RUNNING_MAX)?;
         let mut txn = submit(catalog, &goal, wait, ctx)?;

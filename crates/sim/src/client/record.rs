@@ -37,6 +37,8 @@ pub(crate) struct Record {
     pub(crate) is_balancer_paused: bool,
     /// The node that lost its log or engine, until the leaderless shard is healthy again.
     pub(crate) rebuilt: Option<NodeId>,
+    /// The replica that the controller was last to retire, in a run in which such members return.
+    pub(crate) unretired: Option<(ShardId, NodeId)>,
     /// The id of the last operation that the operator has sent.
     pub(crate) submitted: Option<u64>,
     /// The cluster formats that the nodes knew at the last inspection.

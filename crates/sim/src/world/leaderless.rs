@@ -111,7 +111,7 @@ impl World {
         !self.is_healed() && self.shell.mix.reactions.contains(&kind)
     }
 
-    fn withhold_catalog(&mut self, node: NodeId, ms_max: u64) {
+    pub(super) fn withhold_catalog(&mut self, node: NodeId, ms_max: u64) {
         let time = Duration::from_millis(self.rng.range(1_000, ms_max));
         self.nodes[index(node)].uninformed_until = self.fabric.now().after(time).min(self.healed);
     }

@@ -286,6 +286,13 @@ impl World {
         if let Some(node) = self.observer.leaderless_removal.take() {
             self.on_leaderless_removal(node);
         }
+        if let Some(node) = self.observer.addition.take().filter(|_| self.shell.mix.has_returns) {
+            self.withhold_catalog(node, 2_000);
+        }
+        while let Some((shard, node)) = self.observer.deletions.pop() {
+            let checked = self.check_deletion(shard, node);
+            self.record.note(checked);
+        }
         while let Some((moment, node)) = self.observer.triggers.take() {
             self.on_moment(moment, node);
         }

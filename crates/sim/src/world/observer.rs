@@ -50,6 +50,10 @@ pub(crate) struct Observer {
     pub(super) leaderless_removal: Option<NodeId>,
     /// The node that has just installed a snapshot.
     pub(super) install: Option<NodeId>,
+    /// The node that the catalog has just added to a shard.
+    pub(super) addition: Option<NodeId>,
+    /// The replicas whose deletion has just begun.
+    pub(super) deletions: Vec<(ShardId, NodeId)>,
     pub(crate) triggers: FaultTriggers,
 }
 
@@ -146,6 +150,10 @@ impl Observer {
             } else if before.shard(new.shard).is_none() {
                 self.logs.created(new.shard, new.members.iter().map(|it| (it.node, it.role)));
             }
+            if let Some(old) = before.live_shard(new.shard) {
+                let mut nodes = new.members.iter().map(|member| member.node);
+                self.addition = nodes.find(|it| old.role_of(*it).is_none()).or(self.addition);
+            }
             if let Some(node) = before.live_shard(new.shard).and_then(|old| needed_voter(old, new))
             {
                 self.triggers.came(Moment::Describe, node);
@@ -211,7 +219,10 @@ impl Observer {
                 LogRecord::ShardRemoved { shard } => {
                     self.logs.remove(stage, node, *shard);
                     match stage {
-                        Stage::Issued => self.cuts.leaves(node, *shard),
+                        Stage::Issued => {
+                            self.cuts.leaves(node, *shard);
+                            self.deletions.push((*shard, node));
+                        }
                         Stage::Durable => {
                             self.cuts.is_settled(node, *shard);
                             self.gone(node, *shard);

@@ -1,10 +1,10 @@
-//! Checks of what single replicas hold at an inspection.
+//! Checks of what single replicas hold, and of what they delete.
 //!
 //! Clients notice these faults only if another fault follows, or if they wait for long.
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId};
+use atoll_base::{LogIndex, NodeId, ShardId};
 use atoll_node::Lane;
 use atoll_raft::RaftCore;
 
@@ -63,6 +63,23 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// No replica is deleted while its leader counts its entries, under the newest descriptor.
+    pub(super) fn check_deletion(&self, shard: ShardId, node: NodeId) -> Result<(), Violation> {
+        let descriptor = self.observer.catalog.live_shard(shard);
+        let Some(descriptor) = descriptor.filter(|it| it.role_of(node).is_some()) else {
+            return Ok(());
+        };
+        let statuses = self.nodes.iter().flat_map(SimNode::lanes).flat_map(Lane::statuses);
+        let current = statuses.filter(|it| it.shard == shard && it.epoch == descriptor.epoch);
+        let mut followers = current.flat_map(|it| it.progress);
+        let counted = followers.find(|it| it.node == node && it.matched > LogIndex::ZERO);
+        require(counted.is_none() || !self.shell.mix.is_ordinary, "retirement", || {
+            format!(
+                "node {node} deletes its replica of shard {shard}, whose leader has {counted:?}"
+            )
+        })
     }
 
     fn is_cut_off(&self, node: NodeId) -> bool {
