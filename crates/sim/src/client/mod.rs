@@ -22,6 +22,7 @@ pub(crate) mod control_user;
 pub(crate) mod controller;
 pub(crate) mod fenced_writer;
 mod goals;
+pub(crate) mod guarded_publisher;
 pub(crate) mod holder;
 pub(crate) mod importer;
 pub(crate) mod jobs;

@@ -14,6 +14,7 @@ use crate::client::appender::Appender;
 use crate::client::control_user::ControlUser;
 use crate::client::controller::Controller;
 use crate::client::fenced_writer::FencedWriter;
+use crate::client::guarded_publisher::GuardedPublisher;
 use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
@@ -173,6 +174,13 @@ impl Agents {
             let lock = Name::new(any_group(&mut rng), SEMAPHORE);
             let workload = SemaphoreUser::new(number, lock, rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        // The coordinators of the transfers also recover its transactions.
+        if shell.shape.has_transfers
+            && let Some((number, mut rng)) = part(Extra::GuardedPublishes)
+        {
+            let shard = *rng.pick(&shards).expect("a run has shards");
+            self.extras.push(Box::new(GuardedPublisher::new(number, shard, rng)));
         }
         if let Some((number, mut rng)) = part(Extra::Marks) {
             let workload = FencedWriter::new(number, groups.clone(), rng.fork());
