@@ -58,6 +58,8 @@ extras! {
     Knobs = "knobs", 50;
     /// The cluster begins at a released format, and is upgraded under faults.
     OldFormat = "old-format", 25;
+    /// A stream of JetStream is created again and again, and gets late acknowledgements.
+    RecreatedStreams = "recreated-streams", 10;
     /// The holder of a lock publishes in guarded transactions, also after its release.
     GuardedPublishes = "guarded-publishes", 25;
     /// Removed members return while the requests to retire their replicas are on their way.

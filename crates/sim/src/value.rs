@@ -30,6 +30,8 @@ pub const LEASED_FROM: u32 = 5_000;
 pub const TICKETED: u32 = 6_000;
 /// The name that is a semaphore, a lock or an election.
 pub const SEMAPHORE: u32 = 6_001;
+/// The stream that is created again and again.
+pub const RECREATED: u32 = 6_002;
 /// Keys that a lock of another shard guards begin here. The name of the lock follows them.
 pub const FENCED_FROM: u32 = 6_010;
 /// Names of streams whose dead letters are redriven begin here.

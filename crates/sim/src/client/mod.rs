@@ -39,6 +39,7 @@ pub(crate) mod puller;
 pub(crate) mod range_user;
 pub(crate) mod range_watcher;
 pub(crate) mod record;
+pub(crate) mod recreator;
 pub(crate) mod redriver;
 pub(crate) mod remover;
 pub(crate) mod request_slots;

@@ -26,6 +26,7 @@ use crate::client::prober::Prober;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
+use crate::client::recreator::Recreator;
 use crate::client::redriver::Redriver;
 use crate::client::remover::Remover;
 use crate::client::reserver::Reserver;
@@ -45,7 +46,7 @@ use crate::mix::Mix;
 use crate::options::Options;
 use crate::script::Script;
 use crate::shell::Shell;
-use crate::value::{KEYS_END, SEMAPHORE};
+use crate::value::{KEYS_END, RECREATED, SEMAPHORE};
 
 /// All agents, in the order of their numbers.
 #[derive(Default)]
@@ -192,6 +193,10 @@ impl Agents {
         }
         if let Some((number, mut rng)) = part(Extra::Removals) {
             let workload = Remover::new(any_group(&mut rng), rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::RecreatedStreams) {
+            let workload = Recreator::new(Name::new(any_group(&mut rng), RECREATED), rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
         if let Some((number, mut rng)) = part(Extra::Shares) {
