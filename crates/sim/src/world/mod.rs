@@ -289,10 +289,8 @@ impl World {
         if let Some(node) = self.observer.addition.take().filter(|_| self.shell.mix.has_returns) {
             self.withhold_catalog(node, 2_000);
         }
-        while let Some((shard, node)) = self.observer.deletions.pop() {
-            let checked = self.check_deletion(shard, node);
-            self.record.note(checked);
-        }
+        let checked = self.check_observed_replicas();
+        self.record.note(checked);
         while let Some((moment, node)) = self.observer.triggers.take() {
             self.on_moment(moment, node);
         }

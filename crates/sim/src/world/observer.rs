@@ -54,6 +54,8 @@ pub(crate) struct Observer {
     pub(super) addition: Option<NodeId>,
     /// The replicas whose deletion has just begun.
     pub(super) deletions: Vec<(ShardId, NodeId)>,
+    /// The replicas that have just given up their votes, as after a loss of their log.
+    pub(super) lost_votes: Vec<(ShardId, NodeId)>,
     pub(crate) triggers: FaultTriggers,
 }
 
@@ -234,6 +236,7 @@ impl Observer {
                         // Allowed by docs/design/membership.md: "That snapshot may be older than the state that it has discarded"
                         cov_mark!("exempt: a damaged replica may return with an older state");
                         self.machines.removed(*shard, node);
+                        self.lost_votes.push((*shard, node));
                     }
                     if state.vote.is_some() && !self.logs.is_blank(node, *shard) {
                         self.votes_with_log.insert((*shard, node, state.term));

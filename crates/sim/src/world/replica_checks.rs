@@ -8,7 +8,7 @@ use atoll_base::{LogIndex, NodeId, ShardId};
 use atoll_node::Lane;
 use atoll_raft::RaftCore;
 
-use super::{SimNode, World};
+use super::{SimNode, World, index};
 use crate::check::{Violation, require};
 use crate::network::Place;
 
@@ -65,8 +65,34 @@ impl World {
         Ok(())
     }
 
+    /// Checks the replicas that have been deleted or have given up their votes in this step.
+    pub(super) fn check_observed_replicas(&mut self) -> Result<(), Violation> {
+        while let Some((shard, node)) = self.observer.deletions.pop() {
+            self.check_deletion(shard, node)?;
+        }
+        while let Some((shard, node)) = self.observer.lost_votes.pop() {
+            self.check_lost_vote(shard, node)?;
+        }
+        Ok(())
+    }
+
+    /// SHARD-6: a member since the split keeps its vote unless its disk was damaged. The shard would
+    /// otherwise stop at the next failure of a node, which few runs have in time.
+    fn check_lost_vote(&self, shard: ShardId, node: NodeId) -> Result<(), Violation> {
+        let it = &self.nodes[index(node)];
+        let is_sound = !it.is_damaged && it.lost_engine.is_none() && it.damaged_shards.is_none();
+        let child = self.observer.catalog.live_shard(shard).filter(|it| it.parent.is_some());
+        // The first members of a shard have its id as their incarnation.
+        let mut members = child.into_iter().flat_map(|it| &it.members);
+        let must_vote =
+            is_sound && members.any(|it| it.node == node && it.incarnation.0 == shard.0);
+        require(!must_vote || !self.shell.mix.is_ordinary, "votes", || {
+            format!("SHARD-6: node {node} has lost nothing, and gives up its vote in shard {shard}")
+        })
+    }
+
     /// No replica is deleted while its leader counts its entries, under the newest descriptor.
-    pub(super) fn check_deletion(&self, shard: ShardId, node: NodeId) -> Result<(), Violation> {
+    fn check_deletion(&self, shard: ShardId, node: NodeId) -> Result<(), Violation> {
         let descriptor = self.observer.catalog.live_shard(shard);
         let Some(descriptor) = descriptor.filter(|it| it.role_of(node).is_some()) else {
             return Ok(());
