@@ -26,6 +26,7 @@ impl Round<'_> {
                 && has_silent_nodes(&report.waiting_for)
                 && let Some(shard) = self.view.catalog.live_shard(report.shard)
                 && report.epoch == shard.epoch
+                && !self.has_unblocked_leader(shard)
                 && !injected_bug!(BlockedChangeKept)
                 && self.give_up_change(shard)
             {
@@ -38,6 +39,14 @@ impl Round<'_> {
                 self.actions.push(Action::Undo { shard, epoch, leader });
             }
         }
+    }
+
+    /// A replaced leader that is cut off finds all other nodes silent, and a primary below its
+    /// min-in-sync does not even step down. Its successor may have made the change.
+    fn has_unblocked_leader(&self, shard: &Descriptor) -> bool {
+        let mut reports = self.view.reports.values().filter_map(|it| it.replicas.get(&shard.shard));
+        reports
+            .any(|it| it.is_leader && it.epoch == shard.epoch && !has_silent_nodes(&it.waiting_for))
     }
 
     /// Returns whether to undo the change now. An operation that is in the way of a repair ends first.

@@ -373,6 +373,26 @@ fn move_with_failed_target_is_rolled_back() {
 }
 
 #[test]
+fn change_is_not_undone_for_a_replaced_leader_that_is_cut_off() {
+    let mut model = Model::new(3);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.join(4);
+    model.apply(|c| members::add(c, DEFAULT, NodeId(4), Role::Learner));
+    model.rounds(2);
+    let mut reports = model.reports();
+    let replaced = reports.get_mut(&NodeId(3)).unwrap().replicas.get_mut(&DEFAULT).unwrap();
+    replaced.is_leader = true;
+    replaced.waiting_for = with_silent_nodes("node 4 to catch up".to_owned(), [NodeId(4)]);
+    let mut undoes = |reports: &Reports| {
+        let actions = model.planner.plan(model.now, &model.catalog, reports);
+        actions.iter().any(|it| matches!(it, Action::Undo { .. }))
+    };
+    assert!(!undoes(&reports));
+    reports.get_mut(&NodeId(1)).unwrap().replicas.get_mut(&DEFAULT).unwrap().is_leader = false;
+    assert!(undoes(&reports));
+}
+
+#[test]
 fn move_says_when_the_log_has_outgrown_its_budget() {
     let mut model = Model::new(3);
     model.join(4);
