@@ -7,15 +7,15 @@ use std::collections::VecDeque;
 use atoll_api::queue_op::QueueOp;
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
-    Delivery, DeliveryId, JoinOp, LeaseOp, NewMessage, Op, Retention, StreamOp, StreamOptions,
-    Token, Worker, dead_letters_of,
+    Delivery, DeliveryId, JoinOp, LeaseOp, MessagePage, NewMessage, Op, Retention, StreamOp,
+    StreamOptions, Token, Worker, dead_letters_of,
 };
 use atoll_base::{Failure, Feature, LeaseId, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 
 use super::ClientContext;
 use super::account_group::Group;
-use super::sequential::{Call, ENDLESS_TTL_MS, Name, Next, Pages, Workload};
+use super::sequential::{Call, ENDLESS_TTL_MS, Name, Next, Workload, read_messages};
 use crate::check::Violation;
 use crate::check::dead_letters::{CHECKER, CONSUMERS, QueueModel};
 use crate::value::REDRIVEN_FROM;
@@ -43,7 +43,6 @@ pub(crate) struct Redriver {
     /// The consumer whose worker has made the current call.
     consumer: usize,
     planned: VecDeque<Call>,
-    pages: Pages,
     must_read_jobs: bool,
     must_read_letters: bool,
     model: QueueModel,
@@ -69,7 +68,6 @@ impl Redriver {
             members: Default::default(),
             consumer: 0,
             planned,
-            pages: Pages::default(),
             must_read_jobs: false,
             must_read_letters: false,
             model: QueueModel::default(),
@@ -176,13 +174,11 @@ impl Redriver {
         Ok(())
     }
 
-    fn on_page(&mut self, body: ResponseBody) -> Result<(), Violation> {
-        match self.pages.on_response(body) {
-            None => {}
-            Some(page) if self.must_read_letters => {
-                self.must_read_letters = !self.model.on_letters(&page)?;
-            }
-            Some(page) => self.must_read_jobs = !self.model.on_jobs(&page)?,
+    fn on_page(&mut self, page: &MessagePage) -> Result<(), Violation> {
+        if self.must_read_letters {
+            self.must_read_letters = !self.model.on_letters(page)?;
+        } else {
+            self.must_read_jobs = !self.model.on_jobs(page)?;
         }
         Ok(())
     }
@@ -201,9 +197,9 @@ impl Workload for Redriver {
         let unfinished = (0..CONSUMERS.len()).find(|at| self.model.has_jobs(*at));
         Next::Call(match unfinished {
             _ if self.must_read_letters => {
-                self.stream.call(self.pages.request(dead_letters_of(&stream)))
+                self.stream.call(read_messages(dead_letters_of(&stream)))
             }
-            _ if self.must_read_jobs => self.stream.call(self.pages.request(stream)),
+            _ if self.must_read_jobs => self.stream.call(read_messages(stream)),
             _ if !ctx.record.is_closing => self.choose(ctx),
             Some(consumer) => self.work(consumer, ctx),
             None => return Next::Done,
@@ -228,8 +224,10 @@ impl Workload for Redriver {
             (_, Ok(ResponseBody::Stream(StreamQueryResponse::Deliveries(all)))) => {
                 self.on_deliveries(all)
             }
-            (_, Ok(body)) => self.on_page(body),
-            (_, Err(failure)) => Err(Violation::new(CHECKER, format!("{request:?}: {failure}"))),
+            (_, Ok(ResponseBody::Stream(StreamQueryResponse::Messages { page, .. }))) => {
+                self.on_page(&page)
+            }
+            (_, other) => Err(Violation::new(CHECKER, format!("{request:?} returned {other:?}"))),
         }
     }
 

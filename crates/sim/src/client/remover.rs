@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::ClientContext;
 use super::account_group::Group;
-use super::sequential::{Call, Name, Next, Pages, Workload};
+use super::sequential::{Call, Name, Next, Workload, read_messages};
 use crate::check::Violation;
 use crate::check::removals::{CHECKER, StreamModel};
 use crate::check::true_time::Moment;
@@ -33,7 +33,6 @@ pub(crate) struct Remover {
     streams: u32,
     /// `None` until the stream is created.
     model: Option<StreamModel>,
-    pages: Pages,
     must_read: bool,
     /// The command that follows from the last result.
     planned: Option<PullOp>,
@@ -52,7 +51,6 @@ impl Remover {
             stream: Name::new(group, REMOVED_FROM + streams),
             streams: streams + 1,
             model: None,
-            pages: Pages::default(),
             must_read: false,
             planned: None,
             expiring: None,
@@ -235,7 +233,7 @@ impl Workload for Remover {
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         let stream = self.stream.key.clone();
         if self.must_read {
-            return Next::Call(self.stream.call(self.pages.request(stream)));
+            return Next::Call(self.stream.call(read_messages(stream)));
         }
         let op = match self.planned.take() {
             Some(op) => op,
@@ -268,10 +266,9 @@ impl Workload for Remover {
                 }),
                 Ok(ResponseBody::Stream(StreamQueryResponse::Pull(PullResponse::Scanned(scanned)))),
             ) => self.on_scan(consumer.clone(), &scanned),
-            (RequestBody::Stream(_), Ok(body)) => match self.pages.on_response(body) {
-                Some(page) => self.on_read(&page, ctx),
-                None => Ok(()),
-            },
+            (_, Ok(ResponseBody::Stream(StreamQueryResponse::Messages { page, .. }))) => {
+                self.on_read(&page, ctx)
+            }
             (_, other) => Err(Violation::new(CHECKER, format!("{request:?} returned {other:?}"))),
         }
     }

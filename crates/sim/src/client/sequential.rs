@@ -7,11 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{CommandId, Message, MessagePage, Op, Owner, StreamOp};
+use atoll_api::{CommandId, Op, Owner, StreamOp};
 use atoll_base::{ClientId, ClusterFormat, Code, Failure, Retry, Rng, Sequence};
-use atoll_cluster::{
-    MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
-};
+use atoll_cluster::{MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery};
 use bytes::Bytes;
 
 use super::ClientContext;
@@ -79,12 +77,6 @@ pub(crate) struct Call {
     body: RequestBody,
 }
 
-/// Collects the pages of a stream.
-#[derive(Default)]
-pub(super) struct Pages {
-    messages: Vec<Message>,
-}
-
 /// The client of one [`Workload`].
 pub(crate) struct Sequential<W> {
     requests: RequestSlots<()>,
@@ -117,23 +109,11 @@ impl Name {
     }
 }
 
-impl Pages {
-    /// The request for the next page.
-    pub(super) fn request(&self, stream: Bytes) -> RequestBody {
-        let from = ReadFrom::Offset(self.messages.last().map_or(1, |it| it.offset + 1));
-        let query = MessagesQuery { stream, birth: None, from, limit: 1000, waits: false };
-        RequestBody::Stream(StreamQuery::Messages(query))
-    }
-
-    /// Takes a page. After the last one it returns all messages as one page.
-    pub(super) fn on_response(&mut self, body: ResponseBody) -> Option<MessagePage> {
-        let ResponseBody::Stream(StreamQueryResponse::Messages { mut page, resume }) = body else {
-            unreachable!("a read of messages returned {body:?}");
-        };
-        let is_last = page.messages.is_empty() || resume == page.next;
-        self.messages.append(&mut page.messages);
-        is_last.then(|| MessagePage { messages: std::mem::take(&mut self.messages), ..page })
-    }
+/// Reads all messages of a stream.
+pub(super) fn read_messages(stream: Bytes) -> RequestBody {
+    let from = ReadFrom::Offset(1);
+    let query = MessagesQuery { stream, birth: None, from, limit: 1_000_000, waits: false };
+    RequestBody::Stream(StreamQuery::Messages(query))
 }
 
 impl<W: Workload> Sequential<W> {

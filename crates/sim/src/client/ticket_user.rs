@@ -21,6 +21,7 @@ use super::ClientContext;
 use super::account_group::Group;
 use super::agent::Caller;
 use super::jobs::command;
+use super::record::is_reply_lost;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::RetryingCall;
 use crate::check::tickets::{CHECKER, Tickets, Verdict};
@@ -351,7 +352,8 @@ impl TicketUser {
             }
             Err(failure) if is_last && failure.code == Code::SessionExpired => {
                 let may_forget = ctx.record.time.has_jumped()
-                    || ctx.shell.settings.1.state_machine.clients_max < MANY_CLIENTS;
+                    || ctx.shell.settings.1.state_machine.clients_max < MANY_CLIENTS
+                    || is_reply_lost(&failure);
                 if !may_forget {
                     ctx.record.report(CHECKER, format!("the sender's query failed: {failure}"));
                 }
