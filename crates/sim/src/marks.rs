@@ -227,6 +227,7 @@ pub const ALL: &[&str] = &[
     "exempt: a replica that was being deleted has a gap",
     "exempt: a schedule may have gone to other times",
     "exempt: a schedule may wait after nodes believed a wrong time",
+    "exempt: a shard forgot a session",
     "exempt: a shard gave up a vote beyond its goal",
     "exempt: a shard with a survival goal moved beside a lost voter",
     "exempt: a split was finished by its in-sync set",

@@ -16,7 +16,11 @@ use crate::check::progress::Progress;
 use crate::check::reads::Row;
 use crate::check::true_time::TrueTime;
 use crate::history::{History, KeyNumber, Stamp, Value};
+use crate::shell::Shell;
 use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
+
+/// Shards that keep at least so many sessions in memory forget none in a run.
+const MANY_CLIENTS: u64 = 1000;
 
 /// All client observations, and the first violation found during the run.
 #[derive(Default)]
@@ -139,6 +143,22 @@ impl Record {
             return atoll_base::cov_mark!("exempt: a long delete beside other writes was refused");
         }
         self.check_failure(failure);
+    }
+
+    /// Reports a `SessionExpired`, unless the shard had a reason to forget the reply.
+    pub(super) fn check_forgotten(&mut self, failure: &Failure, shell: &Shell) {
+        if is_reply_lost(failure) {
+            return;
+        }
+        let keeps_few = shell.settings.1.state_machine.clients_max < MANY_CLIENTS;
+        if keeps_few || self.time.has_jumped() {
+            // Allowed by docs/design/state-machine.md: "A shard keeps a session for each client
+            // that has written within the last hour"
+            // Allowed by docs/design/state-machine.md: "Before cluster format 6 there is no
+            // archive, so that can happen within the hour"
+            return atoll_base::cov_mark!("exempt: a shard forgot a session");
+        }
+        self.report("answers", format!("a shard has forgotten a session in use: {failure}"));
     }
 
     /// Decodes a pair, and reports a violation if it is corrupt.

@@ -205,6 +205,7 @@ impl<W: Workload> Sequential<W> {
                 if failure.code == Code::SessionExpired =>
             {
                 atoll_base::cov_mark!("a workload started again because its id was forgotten");
+                ctx.record.check_forgotten(&failure, ctx.shell);
                 self.ids[slot] = new_client(&mut self.rng);
                 self.must_restart = true;
                 return;

@@ -21,7 +21,6 @@ use super::ClientContext;
 use super::account_group::Group;
 use super::agent::Caller;
 use super::jobs::command;
-use super::record::is_reply_lost;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::RetryingCall;
 use crate::check::tickets::{CHECKER, Tickets, Verdict};
@@ -39,8 +38,6 @@ const RECOVERY: usize = 2;
 const ASKER: usize = (RECOVERY + 1) * WIDTH;
 const TIMEOUT: Duration = Duration::from_millis(700);
 const SENDER: &str = "ann";
-/// Shards that keep at least so many sessions in memory forget none in a run.
-const MANY_CLIENTS: u64 = 1000;
 
 type User = Option<Arc<str>>;
 
@@ -351,12 +348,7 @@ impl TicketUser {
                 Verdict::Applied
             }
             Err(failure) if is_last && failure.code == Code::SessionExpired => {
-                let may_forget = ctx.record.time.has_jumped()
-                    || ctx.shell.settings.1.state_machine.clients_max < MANY_CLIENTS
-                    || is_reply_lost(&failure);
-                if !may_forget {
-                    ctx.record.report(CHECKER, format!("the sender's query failed: {failure}"));
-                }
+                ctx.record.check_forgotten(&failure, ctx.shell);
                 return self.end();
             }
             Err(_) => return,
