@@ -32,12 +32,19 @@ pub(crate) struct Tickets {
     writes: BTreeMap<usize, Writes>,
 }
 
-/// The values of the transactions that have ended, for one key.
+/// What is known of one key.
 #[derive(Default, Debug)]
 struct Writes {
+    /// The result of the last read.
+    version: usize,
+    value: Option<Value>,
+    /// The transactions that have committed, and that the last read has not counted.
     applied: Vec<Value>,
-    /// The shard had forgotten these transactions before anyone learned their outcomes.
+    /// The shard had forgotten these transactions before anyone learned their outcomes, and no read
+    /// has found them. A delayed request may still commit each of them once.
     unknown: Vec<Value>,
+    /// How many of `unknown` have committed and were overwritten before a read.
+    overwritten: usize,
 }
 
 impl Tickets {
@@ -81,12 +88,37 @@ impl Tickets {
         let writes = self.writes.entry(key).or_default();
         let version = kv.map_or(0, |kv| kv.version as usize);
         let value = kv.and_then(|kv| decode_value(&kv.value)).map(|(value, _)| value);
-        let least = writes.applied.len();
-        let is_counted = (least..=least + writes.unknown.len()).contains(&version);
-        let is_last = value.as_ref() == writes.applied.last()
-            || value.is_some_and(|it| writes.unknown.contains(&it));
-        require(is_counted && is_last, CHECKER, || {
+        let found = value.filter(|it| writes.unknown.contains(it));
+        if let Some(found) = found {
+            writes.settle(found);
+        }
+        require(writes.allows(version, value), CHECKER, || {
             format!("key {key} has value {value:?} at version {version}, after {writes:?}")
-        })
+        })?;
+        writes.overwritten += version - writes.version - writes.applied.len();
+        writes.applied.clear();
+        (writes.version, writes.value) = (version, value);
+        if let Some(found) = found {
+            // Its other key must show it too, unless a read may have counted it there already.
+            let others = self.writes.values_mut().filter(|it| it.overwritten == 0);
+            others.for_each(|it| it.settle(found));
+        }
+        Ok(())
+    }
+}
+
+impl Writes {
+    /// A transaction with an unknown outcome has turned out to be committed.
+    fn settle(&mut self, value: Value) {
+        self.applied.extend(self.unknown.extract_if(.., |it| *it == value));
+    }
+
+    fn allows(&self, version: usize, value: Option<Value>) -> bool {
+        if self.applied.is_empty() {
+            return (version, value) == (self.version, self.value);
+        }
+        let least = self.version + self.applied.len();
+        let most = least + self.unknown.len() - self.overwritten;
+        (least..=most).contains(&version) && value.is_some_and(|it| self.applied.contains(&it))
     }
 }
