@@ -9,6 +9,9 @@ use bytes::Bytes;
 
 use super::{World, index};
 
+/// A key of the engine, and its value.
+type Row = (Bytes, Bytes);
+
 impl World {
     /// Returns whether the run has a scrub, and a copy that the scrub can repair.
     pub(super) fn change_copy(&mut self) -> bool {
@@ -16,43 +19,47 @@ impl World {
             return false;
         }
         let shards = self.shell.user_shards().into_iter().chain(self.observer.leaderless.shard);
-        let copies: Vec<_> = shards.flat_map(|shard| self.changes_of(shard)).collect();
-        let scrubber = self.agents.scrubber.as_mut();
-        let Some((shard, node, batch)) = scrubber.and_then(|it| it.choose(&copies)) else {
-            return false;
-        };
-        self.fabric.trace_line(format_args!("a bit of shard {shard} changes on n{node}"));
-        let written = self.nodes[index(*node)].engine.write(batch.clone());
+        let copies: Vec<_> = shards.flat_map(|shard| self.copies_of(shard)).collect();
+        let Some(scrubber) = &mut self.agents.scrubber else { return false };
+        let Some((shard, node, tree, rows)) = scrubber.choose(&copies) else { return false };
+        let (key, value) = scrubber.choose(rows).expect("a copy has rows");
+        self.fabric
+            .trace_line(format_args!("a bit of {key:?} in shard {shard} changes on n{node}"));
+        let mut value = value.to_vec();
+        *value.last_mut().expect("the value is not empty") ^= 1;
+        let mut batch = WriteBatch::new();
+        batch.put(*tree, key.clone(), value);
+        let written = self.nodes[index(*node)].engine.write(batch);
         written.expect("an engine in memory can be written");
         let (agents, mut ctx) = self.ctx();
         agents.scrubber.iter_mut().for_each(|it| it.repair(*shard, *node, &mut ctx));
         true
     }
 
-    /// A change for each voter of a shard, if it has several.
-    fn changes_of(&self, shard: ShardId) -> Vec<(ShardId, NodeId, WriteBatch)> {
+    /// The voters of a shard that have rows, if there are several.
+    fn copies_of(&self, shard: ShardId) -> Vec<(ShardId, NodeId, Tree, Vec<Row>)> {
         let Some(descriptor) = self.shell.descriptor(shard) else { return Vec::new() };
-        let voters = descriptor.members.iter().filter(|it| it.role == Role::Voter);
-        let change =
-            |node| Some((shard, node, flip_bit(&self.nodes[index(node)].engine, descriptor)?));
-        let changes: Vec<_> = voters.filter_map(|it| change(it.node)).collect();
-        if changes.len() > 1 { changes } else { Vec::new() }
+        let tree = Tree::Current(descriptor.keyspace);
+        let mut copies = Vec::new();
+        for voter in descriptor.members.iter().filter(|it| it.role == Role::Voter) {
+            let rows = rows_of(&self.nodes[index(voter.node)].engine, tree, descriptor);
+            if !rows.is_empty() {
+                copies.push((shard, voter.node, tree, rows));
+            }
+        }
+        if copies.len() > 1 { copies } else { Vec::new() }
     }
 }
 
-/// The write that changes the last bit of the shard's first row, if it has a row.
-fn flip_bit(engine: &dyn Engine, shard: &Descriptor) -> Option<WriteBatch> {
-    let prefix = match shard.protocol {
-        Protocol::Leaderless => Bytes::copy_from_slice(&shard.shard.0.to_be_bytes()),
-        Protocol::Raft | Protocol::PrimaryBackup => shard.start.clone(),
+/// The rows of a shard whose values are not empty.
+fn rows_of(engine: &dyn Engine, tree: Tree, shard: &Descriptor) -> Vec<Row> {
+    let prefix = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+    let (start, end) = match shard.protocol {
+        Protocol::Leaderless => (prefix(shard.shard.0), Some(prefix(shard.shard.0 + 1))),
+        Protocol::Raft | Protocol::PrimaryBackup => (shard.start.clone(), shard.range().end),
     };
-    let (view, tree) = (engine.view(), Tree::Current(shard.keyspace));
-    let mut rows =
-        view.scan(tree, (Bound::Included(&prefix), Bound::Unbounded), Direction::Forward);
-    let (key, value) = rows.next()?.ok().filter(|(key, _)| key.starts_with(&prefix))?;
-    let mut value = value.to_vec();
-    *value.last_mut()? ^= 1;
-    let mut batch = WriteBatch::new();
-    batch.put(tree, key, value);
-    Some(batch)
+    let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+    let view = engine.view();
+    let rows = view.scan(tree, (Bound::Included(&start), end), Direction::Forward);
+    rows.map_while(Result::ok).filter(|(_, value)| !value.is_empty()).collect()
 }
