@@ -23,6 +23,8 @@ pub(crate) struct Consumer {
     filter: Bytes,
     /// The messages that it has taken, and whether it has settled them.
     taken: BTreeMap<u64, bool>,
+    /// Where its last scan has stopped.
+    resume: u64,
 }
 
 /// One stream.
@@ -114,7 +116,7 @@ impl StreamModel {
             }
             PullOp::PutConsumer { name, options, .. } => {
                 let filter = options.filters[0].clone();
-                self.consumers.insert(name.clone(), Consumer { filter, taken: BTreeMap::new() });
+                self.consumers.insert(name.clone(), Consumer { filter, ..Consumer::default() });
                 PullReply::Done
             }
             other => unreachable!("no client sends {other:?}"),
@@ -130,12 +132,24 @@ impl StreamModel {
         self.apply_retention();
     }
 
-    /// Checks that a scan has found the first messages that a consumer has yet to take.
-    pub(crate) fn on_scan(&self, consumer: &Bytes, found: &[u64]) -> Result<(), Violation> {
-        let Consumer { filter, taken } = &self.consumers[consumer];
+    /// Checks that a scan has found all messages below `resume` that a consumer has yet to take.
+    /// If it has found none of those that are due, it must get further than the last scan.
+    pub(crate) fn on_scan(
+        &mut self,
+        consumer: &Bytes,
+        found: &[u64],
+        resume: u64,
+    ) -> Result<(), Violation> {
+        let consumer = self.consumers.get_mut(consumer).expect("the consumer is created");
+        let last = std::mem::replace(&mut consumer.resume, resume);
+        let Consumer { filter, taken, .. } = consumer;
         let matching = self.kept.iter().filter(|(_, it)| matches(filter, &it.subject));
         let due: Vec<u64> = matching.map(|it| *it.0).filter(|it| !taken.contains_key(it)).collect();
-        require(due.starts_with(found), CHECKER, || format!("a scan found {found:?} of {due:?}"))
+        let is_complete = due.iter().filter(|it| **it < resume).eq(found);
+        let has_advanced = !found.is_empty() || due.is_empty() || resume > last;
+        require(is_complete && has_advanced, CHECKER, || {
+            format!("a scan found {found:?} of {due:?} and stopped at {resume}, the last at {last}")
+        })
     }
 
     /// Checks all messages of the stream. Returns whether its cleanup is complete.

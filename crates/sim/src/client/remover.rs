@@ -192,7 +192,8 @@ impl Remover {
 
     fn on_scan(&mut self, consumer: Bytes, scanned: &Scanned) -> Result<(), Violation> {
         let offsets: Vec<u64> = scanned.fresh.iter().map(|it| it.offset).collect();
-        self.model.as_ref().expect("the stream is created").on_scan(&consumer, &offsets)?;
+        let model = self.model.as_mut().expect("the stream is created");
+        model.on_scan(&consumer, &offsets, scanned.resume)?;
         let (version, cursor) = (scanned.seen.version, scanned.resume);
         self.planned = Some(PullOp::Take { consumer, version, offsets, cursor });
         Ok(())
