@@ -158,13 +158,17 @@ impl QueueModel {
                 QueueReply::Changed(removed.map_or(JobOutcome::Gone, |_| JobOutcome::Done(id)))
             }
             QueueOp::Purge { from, before } => {
-                // A purge may leave a part of its range to the next one.
-                let rest = if let Reply::Queue(QueueReply::Purged { rest, .. }) = *reply {
-                    rest
-                } else {
-                    None
+                // A purge may leave a part of its range to the next one, but not all of it.
+                let end = before.min(self.stream_of(from).last_offset + 1);
+                let rest = match *reply {
+                    Reply::Queue(QueueReply::Purged { rest: Some((next, _)), .. })
+                        if (from.offset + 1..=end).contains(&next) =>
+                    {
+                        Some((next, end))
+                    }
+                    _ => None,
                 };
-                let range = from.offset..rest.map_or(before, |(next, _)| next.min(before));
+                let range = from.offset..rest.map_or(end, |(next, _)| next);
                 let purged = self.stream_of(from).kept.extract_if(.., |it, _| range.contains(it));
                 QueueReply::Purged { count: purged.count() as u64, rest }
             }
