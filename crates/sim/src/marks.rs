@@ -235,6 +235,7 @@ pub const ALL: &[&str] = &[
     "exempt: a takeover waits for the catalog",
     "exempt: a time after a jump of most clocks was refused",
     "exempt: a time before a jump of most clocks was refused",
+    "exempt: a user could not delete a decision without an owner",
     "exempt: a watch of a range was compacted",
     "exempt: a watcher fell behind the history",
     "exempt: a witness is ahead of the data replicas that work",

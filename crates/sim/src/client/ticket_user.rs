@@ -4,12 +4,12 @@
 //! A transaction writes a key in one or two shards. Some have an id of the caller, and two
 //! coordinators race to commit them. A coordinator may pause or crash at any step.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{
-    Command, CommandId, IntentOp, IntentReply, Op, OwnedOp, PartKey, PutOp, Reply, TxnStep,
+    Command, CommandId, IntentOp, IntentReply, Op, OwnedOp, PartKey, PutOp, Reply, TxnId, TxnStep,
     Unsettled,
 };
 use atoll_base::{ClientId, Code, Failure, Feature, Happened, Rng, Sequence, ShardId};
@@ -81,8 +81,8 @@ pub(crate) struct TicketUser {
     /// The id of the last transaction, and its user.
     last_id: (ClientId, Sequence),
     sender: User,
-    /// Whether a transaction has begun while a node did not record the users of commands yet.
-    has_begun_without_owners: bool,
+    /// The attempts that began while a node did not record the users of commands yet.
+    ownerless: BTreeSet<TxnId>,
     ticket: Option<Ticket>,
     /// The groups whose keys are read before the next transaction.
     unread: Vec<usize>,
@@ -102,7 +102,7 @@ impl TicketUser {
             coordinators: Default::default(),
             unsettled: VecDeque::new(),
             sender: None,
-            has_begun_without_owners: false,
+            ownerless: BTreeSet::new(),
             ticket: None,
             unread: Vec::new(),
             checker: Tickets::default(),
@@ -160,7 +160,6 @@ impl TicketUser {
 
     fn begin(&mut self, ctx: &mut ClientContext<'_>) {
         let format = ctx.record.formats.newest;
-        self.has_begun_without_owners |= !ctx.record.formats.oldest.has(Feature::ResourceOwners);
         let mut written: Vec<usize> = (0..self.groups.len()).collect();
         self.rng.shuffle(&mut written);
         written.truncate(if self.rng.chance(2, 3) { WIDTH } else { 1 });
@@ -202,7 +201,7 @@ impl TicketUser {
             }
             Ok(Division::Several(parts)) => {
                 let anchor = parts[0].key.clone();
-                self.coordinate(0, Coordinator::commit(id, parts), ctx);
+                self.coordinate(0, id, Coordinator::commit(id, parts), ctx);
                 anchor
             }
             other => unreachable!("puts were divided as {other:?}"),
@@ -218,12 +217,21 @@ impl TicketUser {
                 unreachable!("puts can be divided");
             };
             let attempt = id_of((ClientId(self.rng.next_u64() | 1), Sequence(1)));
-            self.coordinate(at, Coordinator::commit(attempt, parts).once(id, true), ctx);
+            self.coordinate(at, attempt, Coordinator::commit(attempt, parts).once(id, true), ctx);
         }
         anchor
     }
 
-    fn coordinate(&mut self, at: usize, coordinator: Coordinator, ctx: &mut ClientContext<'_>) {
+    fn coordinate(
+        &mut self,
+        at: usize,
+        attempt: CommandId,
+        coordinator: Coordinator,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        if !ctx.record.formats.oldest.has(Feature::ResourceOwners) {
+            self.ownerless.insert(attempt.into());
+        }
         self.coordinators[at] = Some(Running { coordinator, user: self.sender.clone(), open: 0 });
         let most_ms = *self.rng.pick(&[1, 1, 50]).expect("not empty");
         self.rest(at * WIDTH, most_ms, ctx);
@@ -259,15 +267,16 @@ impl TicketUser {
         if user.is_some() && ctx.record.formats.newest.has(Feature::ResourceOwners) {
             name_user(&mut request.body, SENDER);
         }
-        let forgets = matches!(
-            request.body,
-            RequestBody::Command(Command { op: Op::Intent(IntentOp::Forget { .. }), .. })
+        let forgets_ownerless = matches!(
+            &request.body,
+            RequestBody::Command(Command { op: Op::Intent(IntentOp::Forget { txn, .. }), .. })
+                if self.ownerless.contains(txn)
         );
         request.body = as_user(request.body, user);
         let slot = at * WIDTH + request.number;
         let mut call = RetryingCall::of_txn(request, TIMEOUT);
         // Only a node deletes a decision without an owner. The end of the run checks that it has.
-        call.may_be_denied = forgets && user.is_some() && self.has_begun_without_owners;
+        call.may_be_denied = forgets_ownerless && user.is_some();
         self.send(slot, Job::Step, call, ctx);
     }
 
@@ -279,6 +288,11 @@ impl TicketUser {
     ) {
         let at = slot / WIDTH;
         let Some(running) = &mut self.coordinators[at] else { return };
+        if result.as_ref().is_err_and(|it| it.code == Code::PermissionDenied) {
+            // Allowed by docs/design/state-machine.md: "Only a node deletes a decision without an
+            // owner"
+            atoll_base::cov_mark!("exempt: a user could not delete a decision without an owner");
+        }
         running.coordinator.on_response(slot % WIDTH, result);
         running.open -= 1;
         match self.rng.below(40) {
