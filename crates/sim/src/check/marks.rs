@@ -1,12 +1,15 @@
 //! A former holder of a lock never changes a key that a later holder has put or deleted, in any
-//! shard, also after a sweep of the fencing marks. The current holder is never refused.
+//! shard, also after a sweep of the fencing marks. The current holder is never refused, and a
+//! refused write changes nothing.
 //!
 //! Source: LOCK-7, docs/locks.md ("Fencing") and known failure T26. The calls come one at a time.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use atoll_api::{Swept, Token};
 use atoll_base::{Code, Failure, KeyspaceId};
+use bytes::Bytes;
 
 use super::{Violation, require};
 
@@ -21,6 +24,8 @@ pub(crate) struct Marks {
     is_held: bool,
     /// By key: the token of the last write under the lock.
     written: [Token; KEYS as usize],
+    /// The values of the keys, as far as they are known. `None` for a deleted key.
+    values: BTreeMap<u32, Option<Bytes>>,
 }
 
 impl Marks {
@@ -53,6 +58,23 @@ impl Marks {
             })?;
         }
         Ok(())
+    }
+
+    /// These keys were put or deleted, with or without a guard.
+    pub(crate) fn on_change(&mut self, keys: Range<u32>, value: Option<&Bytes>) {
+        self.values.extend(keys.map(|key| (key, value.cloned())));
+    }
+
+    /// The last command may have changed any key.
+    pub(crate) fn on_unknown_outcome(&mut self) {
+        self.values.clear();
+    }
+
+    pub(crate) fn on_read(&mut self, key: u32, value: Option<Bytes>) -> Result<(), Violation> {
+        let known = self.values.entry(key).or_insert_with(|| value.clone());
+        require(*known == value, CHECKER, || {
+            format!("LOCK-7: key {key} has {value:?} after a refused write, not {known:?}")
+        })
     }
 
     /// A write in the shard of the lock has succeeded.

@@ -8,7 +8,7 @@ use atoll_api::{
     MarkOp, Mode, Op, PutOp, Reply, Token, Wait,
 };
 use atoll_base::{Failure, Feature, LeaseId, Rng};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
 
 use super::ClientContext;
@@ -29,6 +29,8 @@ pub(crate) struct FencedWriter {
     last_request: u64,
     /// The token and the keys of the current write.
     write: (Token, Range<u32>),
+    /// The keys of a refused write that are yet to be read.
+    unread: Range<u32>,
     /// The next call of a sweep or of a restart.
     planned: Option<Call>,
 }
@@ -36,17 +38,20 @@ pub(crate) struct FencedWriter {
 impl FencedWriter {
     /// The lock and the keys are in different groups, if there are several.
     pub(crate) fn new(number: u32, mut groups: Vec<Group>, mut rng: Rng) -> Self {
+        let mut checker = Marks::default();
+        checker.on_change(0..KEYS, None);
         rng.shuffle(&mut groups);
         let (lock_group, group) = (groups[0], groups[groups.len() - 1]);
         Self {
             rng,
             lock: Name::new(lock_group, FENCED_FROM + KEYS),
             group,
-            checker: Marks::default(),
+            checker,
             session: LeaseId(u64::from(number) << 32),
             has_session: false,
             last_request: 0,
             write: (Token::default(), 0..0),
+            unread: 0..0,
             planned: None,
         }
     }
@@ -64,6 +69,7 @@ impl FencedWriter {
             (0, ..) if can_sweep => self.lock.call(RequestBody::ValidTokens),
             (1, ..) => {
                 let key = self.rng.below(KEYS.into()) as u32;
+                self.write.1 = key..key + 1;
                 self.key(key).command(self.delete(key..key + 1))
             }
             (2..6, Some(token), _) => {
@@ -117,8 +123,11 @@ impl FencedWriter {
         ctx: &ClientContext<'_>,
     ) -> Result<(), Violation> {
         match (op, reply) {
-            (Op::Guarded(_), _) => {
+            (Op::Delete(_), _) => self.checker.on_change(self.write.1.clone(), None),
+            (Op::Guarded(guarded), _) => {
                 let (token, keys) = self.write.clone();
+                let value = if let Op::Put(put) = &*guarded.op { Some(&put.value) } else { None };
+                self.checker.on_change(keys.clone(), value);
                 if self.group == self.lock.group {
                     self.checker.on_write_in_home(token)?;
                 }
@@ -157,6 +166,11 @@ impl Workload for FencedWriter {
         if let Some(call) = &self.planned {
             return Next::Call(call.clone());
         }
+        if !self.unread.is_empty() {
+            let name = self.key(self.unread.start);
+            let (key, consistency) = (name.key.clone(), Consistency::Linearizable);
+            return Next::Call(name.call(RequestBody::Get { key, at: None, consistency }));
+        }
         if ctx.record.is_closing {
             return Next::Done;
         }
@@ -184,7 +198,14 @@ impl Workload for FencedWriter {
                 Ok(())
             }
             (Some(op), Ok(ResponseBody::Command(reply))) => self.on_reply(op, reply, ctx),
-            (Some(Op::Guarded(_)), Err(failure)) => self.checker.on_refusal(self.write.0, &failure),
+            (Some(Op::Guarded(_)), Err(failure)) => {
+                self.unread = self.write.1.clone();
+                self.checker.on_refusal(self.write.0, &failure)
+            }
+            (None, Ok(ResponseBody::Get { kv, .. })) => {
+                let key = self.unread.next().expect("a key was read");
+                self.checker.on_read(key, kv.map(|it| it.value))
+            }
             // The grant before the restart may have had no effect.
             (Some(Op::Lease(LeaseOp::Revoke { .. })), Err(_)) => Ok(()),
             (_, other) => Err(Violation::new(CHECKER, format!("{request:?} returned {other:?}"))),
@@ -194,6 +215,7 @@ impl Workload for FencedWriter {
     fn restart(&mut self) {
         self.planned = Some(self.lock.command(Op::Lease(LeaseOp::Revoke { id: self.session })));
         self.has_session = false;
+        self.checker.on_unknown_outcome();
         self.checker.on_release();
     }
 }
