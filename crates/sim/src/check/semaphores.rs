@@ -3,7 +3,7 @@
 //! Source: LOCK-1 to LOCK-6 and docs/locks.md. The model gets the commands in the order in which
 //! they were applied. It learns each token from the first reply or read that shows it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use atoll_api::{
     AcquireOp, Leadership, LockHolder, LockInfo, LockOp, LockReply, LockRequestId, Mode, Reply,
@@ -37,8 +37,9 @@ pub(crate) struct LockModel {
     arriving: Option<AcquireOp>,
     tokens: BTreeMap<u64, Token>,
     last_token: Token,
-    /// The requests that were taken out by a cancel, a lower limit or the end of their session.
-    removed: BTreeSet<u64>,
+    /// The requests that were taken out by a cancel, a lower limit or the end of their session,
+    /// and the errors with which their waits end.
+    removed: BTreeMap<u64, Code>,
 }
 
 impl LockModel {
@@ -88,8 +89,8 @@ impl LockModel {
 
     pub(crate) fn end_session(&mut self, session: LeaseId) {
         let ended = self.holders.extract_if(.., |it| it.claim.session == session);
-        self.removed.extend(ended.map(|it| it.claim.request));
-        self.remove_waiters(|it| it.claim.session == session);
+        self.removed.extend(ended.map(|it| (it.claim.request, Code::NotFound)));
+        self.remove_waiters(Code::NotFound, |it| it.claim.session == session);
         self.grant_waiters();
     }
 
@@ -121,9 +122,14 @@ impl LockModel {
         request: u64,
         result: &Result<ResponseBody, Failure>,
     ) -> Result<(), Violation> {
-        let is_right = match lock_reply(result) {
-            Some(LockReply::Acquired { token }) => self.tokens.get(&request) == Some(token),
-            _ => result.is_err() && self.removed.contains(&request),
+        let is_right = match (lock_reply(result), result) {
+            (Some(LockReply::Acquired { token }), _) => self.tokens.get(&request) == Some(token),
+            // A call that is repeated after the removal learns only that its request is gone.
+            (_, Err(failure)) => self
+                .removed
+                .get(&request)
+                .is_some_and(|code| [*code, Code::NotFound].contains(&failure.code)),
+            _ => false,
         };
         require(is_right, CHECKER, || {
             format!("the wait of request {request} ended with {result:?}")
@@ -149,7 +155,7 @@ impl LockModel {
                 };
                 match op {
                     LockOp::Proclaim { value, .. } => self.holders[at].value = value.clone(),
-                    _ => drop(self.removed.insert(self.holders.remove(at).claim.request)),
+                    _ => drop(self.holders.remove(at)),
                 }
                 Expected::Done
             }
@@ -157,7 +163,7 @@ impl LockModel {
                 Expected::Acquired(claim.request)
             }
             LockOp::Cancel(claim) if self.waiters().contains(claim) => {
-                self.remove_waiters(|it| it.claim == *claim);
+                self.remove_waiters(Code::PreconditionFailed, |it| it.claim == *claim);
                 Expected::Done
             }
             LockOp::Cancel(_) => Expected::Refused(Code::NotFound),
@@ -166,7 +172,7 @@ impl LockModel {
             }
             LockOp::SetSemaphore { limit, .. } => {
                 self.limit = Some(*limit);
-                self.remove_waiters(|it| permits_of(it.mode) > *limit);
+                self.remove_waiters(Code::InvalidArgument, |it| permits_of(it.mode) > *limit);
                 Expected::Done
             }
             other => unreachable!("no client sends {other:?}"),
@@ -199,9 +205,9 @@ impl LockModel {
         self.limit.take_if(|limit| *limit == 0 && self.holders.is_empty());
     }
 
-    fn remove_waiters(&mut self, is_removed: impl Fn(&AcquireOp) -> bool) {
-        self.removed
-            .extend(self.queue.iter().filter(|it| is_removed(it)).map(|it| it.claim.request));
+    fn remove_waiters(&mut self, code: Code, is_removed: impl Fn(&AcquireOp) -> bool) {
+        let removed = self.queue.iter().filter(|it| is_removed(it));
+        self.removed.extend(removed.map(|it| (it.claim.request, code)));
         self.queue.retain(|it| !is_removed(it));
     }
 

@@ -402,7 +402,10 @@ impl<J> RequestSlots<J> {
         }
         running.sent = ctx.fabric.now();
         running.state = State::Sent(id, origin, node);
-        let within = Duration::from_millis(self.rng.range(ATTEMPT_MS.0, ATTEMPT_MS.1));
+        let within = match running.retrying.is_patient {
+            true => running.retrying.timeout,
+            false => Duration::from_millis(self.rng.range(ATTEMPT_MS.0, ATTEMPT_MS.1)),
+        };
         let request = ShardRequest { origin, id, shard, epoch, deadline: Time::ZERO, body };
         ctx.send(self.number, node, request, within);
         self.set_timer(slot, within, ctx);

@@ -24,6 +24,8 @@ pub(crate) struct RetryingCall {
     pub(crate) call: Call,
     /// Whether its user may lack the permission for it.
     pub(crate) may_be_denied: bool,
+    /// Whether an attempt waits for the whole `timeout`.
+    pub(crate) is_patient: bool,
 }
 
 /// How a call ended.
@@ -54,7 +56,17 @@ impl RetryingCall {
             body => Call::of(body),
         };
         let (epoch, may_be_denied) = (Epoch::ZERO, false);
-        Self { shard, epoch, body, timeout, node: None, key: None, call, may_be_denied }
+        Self {
+            shard,
+            epoch,
+            body,
+            timeout,
+            node: None,
+            key: None,
+            call,
+            may_be_denied,
+            is_patient: false,
+        }
     }
 
     /// A call of a transaction's coordinator.

@@ -16,6 +16,8 @@ use crate::check::{Violation, require};
 const SESSIONS: usize = 3;
 /// A reply lists all holders while there are so few.
 const HOLDERS_MAX: usize = 6;
+/// The commands after the faults. Only then are waits not repeated, so that a lost wake-up shows.
+const CLOSING_COMMANDS: u32 = 20;
 
 pub(crate) struct SemaphoreUser {
     rng: Rng,
@@ -31,6 +33,7 @@ pub(crate) struct SemaphoreUser {
     must_read: bool,
     /// The commands that free the lock, the last one first. They have any result.
     cleanup: Vec<Op>,
+    closing_commands: u32,
     has_closed: bool,
 }
 
@@ -47,6 +50,7 @@ impl SemaphoreUser {
             responses: Vec::new(),
             must_read: false,
             cleanup: Vec::new(),
+            closing_commands: 0,
             has_closed: false,
         }
     }
@@ -137,6 +141,12 @@ impl SemaphoreUser {
         Ok(())
     }
 
+    /// Whether a request has left the queue, and the response to its call is not checked yet. The
+    /// end of its session would hide a grant that never reaches the caller.
+    fn has_unchecked_waits(&self) -> bool {
+        self.waiting.len() > self.model.waiters().len() || !self.responses.is_empty()
+    }
+
     fn plan_cleanup(&mut self) {
         self.cleanup
             .insert(0, Op::Lock(LockOp::SetSemaphore { lock: self.lock.key.clone(), limit: 0 }));
@@ -156,16 +166,18 @@ impl Workload for SemaphoreUser {
         if self.has_closed {
             return Next::Done;
         }
-        // The end of a session would hide a grant that never reaches its caller.
-        let has_unheard = self.model.holders().any(|it| self.waiting.contains(&it.0.request));
-        if self.must_read || ctx.record.is_closing && has_unheard {
+        if self.must_read || ctx.record.is_closing && self.has_unchecked_waits() {
             return Next::Call(self.lock.call(RequestBody::Lock { lock: self.lock.key.clone() }));
         }
-        if ctx.record.is_closing {
+        if self.closing_commands == CLOSING_COMMANDS {
+            if let Some(&id) = self.sessions.last() {
+                return Next::Call(self.lock.command(Op::Lease(LeaseOp::Revoke { id })));
+            }
             self.has_closed = true;
             self.plan_cleanup();
             return self.next(ctx);
         }
+        self.closing_commands += u32::from(ctx.record.is_closing);
         if self.sessions.len() == SESSIONS {
             return self.choose();
         }

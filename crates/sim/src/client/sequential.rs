@@ -29,6 +29,9 @@ pub(super) const ENDLESS_TTL_MS: u64 = 100_000_000_000;
 const MAIN: usize = 0;
 /// After this time the call's shard is located again, because a merged shard never responds.
 const TIMEOUT: Duration = Duration::from_millis(700);
+/// The timeout of a background call after the faults. It outlasts the run, because a repeat would
+/// hide a lost response.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The user of the commands in half of the runs.
 const USER: &str = "app";
 
@@ -192,6 +195,10 @@ impl<W: Workload> Sequential<W> {
         let mut retrying = RetryingCall::new(shard.shard, body, TIMEOUT);
         if names_no_key && matches!(to.group, Group::Moving(_)) {
             retrying.epoch = shard.epoch;
+        }
+        if slot != MAIN && ctx.record.is_closing && matches!(to.group, Group::Fixed(_)) {
+            retrying.timeout = PATIENT_TIMEOUT;
+            retrying.is_patient = true;
         }
         ctx.record.others.0 += 1;
         self.requests.start_call(slot, (), retrying, ctx);
