@@ -25,6 +25,8 @@ const BATCH_KEYS: u64 = 100;
 const DELETES_MAX: u64 = 2;
 /// The reads after each delete.
 const READS: u64 = 6;
+/// The calls of one round: the batches, the delete and the reads.
+const ROUND: u64 = BATCHES + 1 + READS;
 /// The first slot fills, deletes and reads. This one writes beside a delete.
 const RIVAL: usize = 1;
 const TIMEOUT: Duration = Duration::from_millis(300);
@@ -42,11 +44,10 @@ impl LongDeleter {
     }
 
     fn next(&mut self, ctx: &mut ClientContext<'_>) {
-        let round = BATCHES + 1 + READS;
-        if ctx.record.is_closing || self.calls == DELETES_MAX * round {
+        if ctx.record.is_closing && !self.is_in_round() || self.calls == DELETES_MAX * ROUND {
             return;
         }
-        let op = match self.calls % round {
+        let op = match self.calls % ROUND {
             batch @ ..BATCHES => puts(batch * BATCH_KEYS..(batch + 1) * BATCH_KEYS, ctx),
             BATCHES => {
                 let rival = puts((0..BATCHES).map(|batch| batch * BATCH_KEYS), ctx);
@@ -63,6 +64,10 @@ impl LongDeleter {
         if self.send(0, op, ctx).is_none() {
             self.start(ctx);
         }
+    }
+
+    fn is_in_round(&self) -> bool {
+        !self.calls.is_multiple_of(ROUND)
     }
 
     /// Sends a request to any member, if the shard exists and the slot is free.
@@ -86,11 +91,13 @@ impl Caller for LongDeleter {
     }
 
     fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, 300)), ctx);
+        let most_ms = if ctx.record.is_closing { 10 } else { 300 };
+        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, most_ms)), ctx);
     }
 
     fn pending_work(&self) -> Option<String> {
-        (!self.requests.is_idle()).then(|| "the calls of a long delete do not end".to_owned())
+        let is_busy = self.is_in_round() || !self.requests.is_idle();
+        is_busy.then(|| format!("a long delete does not end, after {} calls", self.calls))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<()>, ctx: &mut ClientContext<'_>) {
