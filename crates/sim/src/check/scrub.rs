@@ -63,7 +63,9 @@ impl Scrub {
             return Ok(None);
         }
         self.is_found = true;
-        require(right_hash(hashes, copies, Some(*trusted)) == Some(*right), CHECKER, || {
+        // The operator has to name a node only if the healthy copies are no majority.
+        let trusted = (copies < 3).then_some(*trusted);
+        require(right_hash(hashes, copies, trusted) == Some(*right), CHECKER, || {
             format!("SCRUB-2: the copy of node {node} is not the one to rebuild: {hashes:?}")
         })?;
         Ok((!self.is_rebuilding).then_some(node))

@@ -1,6 +1,6 @@
 //! A client that compares the replicas of one shard after the other, in the steps of
-//! `atoll cluster check`. At the end of the run it must find and repair a copy that the world has
-//! changed.
+//! `atoll cluster check`. After the faults it must compare all copies of each user shard. Then it
+//! must find and repair a copy that the world has changed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,13 +42,15 @@ pub(crate) struct Scrubber {
     requests: RequestSlots<()>,
     rng: Rng,
     comparison: Option<Comparison>,
+    /// The user shards whose copies have not all been compared since the faults.
+    uncompared: Vec<ShardId>,
     checker: Scrub,
 }
 
 impl Scrubber {
-    pub(crate) fn new(number: u32, nodes: usize, mut rng: Rng) -> Self {
+    pub(crate) fn new(number: u32, nodes: usize, shards: Vec<ShardId>, mut rng: Rng) -> Self {
         let requests = RequestSlots::new(number, nodes + 1, rng.fork());
-        Self { requests, rng, comparison: None, checker: Scrub::default() }
+        Self { requests, rng, comparison: None, uncompared: shards, checker: Scrub::default() }
     }
 
     /// Chooses the copy that the world changes.
@@ -69,9 +71,13 @@ impl Scrubber {
     fn begin(&mut self, ctx: &mut ClientContext<'_>) {
         let mut shards = ctx.shell.user_shards();
         shards.extend(ctx.record.catalog.descriptors().filter(|it| !it.dropped).map(|it| it.shard));
+        if ctx.record.is_closing && !ctx.record.formats.oldest.has(Feature::Checks) {
+            self.uncompared.clear();
+        }
         let shard = match self.checker.changed_copy() {
             Some((shard, _)) => Some(shard),
-            None if ctx.record.is_closing => return,
+            None if self.uncompared.is_empty() => return,
+            None if ctx.record.is_closing => self.uncompared.last().copied(),
             None => self.rng.pick(&shards).copied(),
         };
         let descriptor = shard.and_then(|shard| ctx.shell.descriptor(shard));
@@ -160,6 +166,9 @@ impl Scrubber {
             return self.send(MAIN, ScrubRequest::Mark, ctx);
         }
         let hashes = std::mem::take(&mut comparison.hashes);
+        if ctx.record.is_closing && hashes.len() == comparison.copies {
+            self.uncompared.retain(|it| *it != comparison.shard);
+        }
         match self.checker.on_hashes(comparison.shard, &hashes, comparison.copies) {
             Ok(Some(node)) => {
                 comparison.open = 1;
@@ -185,7 +194,7 @@ impl Caller for Scrubber {
     }
 
     fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.rest(MAIN, 200, ctx);
+        self.rest(MAIN, if ctx.record.is_closing { 20 } else { 200 }, ctx);
     }
 
     fn pending_work(&self) -> Option<String> {
@@ -194,7 +203,8 @@ impl Caller for Scrubber {
                 "the changed copy of shard {shard} on node {node} is not repaired"
             ));
         }
-        let shard = self.comparison.as_ref()?.shard;
+        let running = self.comparison.as_ref().map(|it| it.shard);
+        let shard = running.or(self.uncompared.last().copied())?;
         Some(format!("the comparison of shard {shard} does not end"))
     }
 

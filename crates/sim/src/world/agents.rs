@@ -169,7 +169,8 @@ impl Agents {
             self.ticket_user = Some(TicketUser::new(number, groups.clone(), rng));
         }
         if let Some((number, rng)) = part(Extra::Scrub) {
-            self.scrubber = Some(Scrubber::new(number, shell.shape.all_nodes(), rng));
+            self.scrubber =
+                Some(Scrubber::new(number, shell.shape.all_nodes(), shards.clone(), rng));
         }
         if let Some((number, mut rng)) = part(Extra::Semaphores) {
             let lock = Name::new(any_group(&mut rng), SEMAPHORE);
