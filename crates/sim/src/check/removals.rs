@@ -40,6 +40,8 @@ pub(crate) struct StreamModel {
     doomed: BTreeMap<u64, NewMessage>,
     /// Whether that removal waits for a time.
     is_expiring: bool,
+    /// The bodies of the messages that time will remove, until a read misses them.
+    expiring: BTreeMap<u64, Bytes>,
     /// The subjects that get a marker, which then expires too.
     marked: BTreeSet<Bytes>,
 }
@@ -61,6 +63,7 @@ impl StreamModel {
             kept: BTreeMap::new(),
             doomed: BTreeMap::new(),
             is_expiring: false,
+            expiring: BTreeMap::new(),
             marked: BTreeSet::new(),
         }
     }
@@ -152,6 +155,12 @@ impl StreamModel {
         })
     }
 
+    /// Returns the bodies of the expired messages that this read is the first to miss.
+    pub(crate) fn take_expired(&mut self, page: &MessagePage) -> Vec<Bytes> {
+        let is_gone = |offset: u64| page.messages.iter().all(|it| it.offset != offset);
+        self.expiring.extract_if(.., |offset, _| is_gone(*offset)).map(|(_, body)| body).collect()
+    }
+
     /// Checks all messages of the stream. Returns whether its cleanup is complete.
     pub(crate) fn on_read(&mut self, page: &MessagePage) -> Result<bool, Violation> {
         let markers = self.next - self.marked.len() as u64..self.next;
@@ -160,7 +169,10 @@ impl StreamModel {
         };
         let is_leaving = |it: &&Message| is_among(it, &self.doomed) || is_marker(it);
         let others: Vec<_> = page.messages.iter().filter(|it| !is_leaving(it)).collect();
+        let found_markers = page.messages.iter().filter(|it| is_marker(it));
+        let subjects: BTreeSet<_> = found_markers.clone().map(|it| &it.subject).collect();
         let is_right = others.len() == self.kept.len()
+            && subjects.len() == found_markers.count()
             && others.iter().all(|it| is_among(it, &self.kept))
             && (markers.start..=markers.end).contains(&page.next);
         require(is_right, CHECKER, || format!("read {page:?} instead of {self:?}"))?;
@@ -248,6 +260,7 @@ impl StreamModel {
             if self.extras.marker_ttl_seconds > 0 && self.offsets_of(&message.subject).is_empty() {
                 self.marked.insert(message.subject.clone());
             }
+            self.expiring.insert(offset, message.body.clone());
             self.doomed.insert(offset, message);
         }
         self.next += self.marked.len() as u64;

@@ -2,6 +2,8 @@
 //! limits, purges, TTLs, a maximum age and acknowledgements. After each command it reads the
 //! stream, until the messages that the command dooms are gone.
 
+use std::collections::BTreeMap;
+
 use atoll_api::message_ttl::TTL_HEADER;
 use atoll_api::pull_op::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start, Verdict};
 use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
@@ -22,7 +24,9 @@ const SUBJECTS: [&str; 4] = ["a.x", "a.y", "b.x", "c"];
 const FILTERS: [&str; 4] = ["a.x", "a.*", "*.x", ">"];
 /// The consumers are named after their filters. Those of a work queue must not overlap.
 const CONSUMERS: [&str; 3] = ["a.*", "b.x", "*.x"];
-const MAX_AGE_MS: u64 = 200;
+/// Only a time beyond the skew of clocks can be seen to end early.
+const MAX_AGES_MS: [u64; 2] = [200, 3000];
+const TTL_SECONDS: [u64; 2] = [1, 3];
 /// A stamp that is so far ahead of the true time came from wrong clocks.
 const AHEAD_MAX_MS: u64 = 10_000;
 
@@ -36,8 +40,10 @@ pub(crate) struct Remover {
     must_read: bool,
     /// The command that follows from the last result.
     planned: Option<PullOp>,
-    /// When the last message with a TTL was sent, and that TTL, until the message is gone.
-    expiring: Option<(Moment, u64)>,
+    /// When each message was sent, by its body.
+    sent: BTreeMap<Bytes, Moment>,
+    /// The TTL of the last message that had one.
+    ttl_ms: u64,
 }
 
 impl Remover {
@@ -53,7 +59,8 @@ impl Remover {
             model: None,
             must_read: false,
             planned: None,
-            expiring: None,
+            sent: BTreeMap::new(),
+            ttl_ms: 0,
         }
     }
 
@@ -110,7 +117,7 @@ impl Remover {
         // One limit changes at a time. The order in which two of them remove messages is open.
         match self.rng.below(50) {
             _ if options.max_age_ms.is_some() => options.max_age_ms = None,
-            0 => options.max_age_ms = Some(MAX_AGE_MS),
+            0 => options.max_age_ms = self.rng.pick(&MAX_AGES_MS).copied(),
             1..4 => options.max_messages = Some(self.rng.below(12)).filter(|it| *it > 1),
             4..7 if extras.keep == Keep::Limits => extras.per_subject_max = self.rng.below(4),
             7 | 8 => {
@@ -137,9 +144,8 @@ impl Remover {
     }
 
     fn publish_with_ttl(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
-        // Only a TTL beyond the skew of clocks can be seen to end early.
-        let seconds = *self.rng.pick(&[1, 1, 1, 3]).expect("not empty");
-        self.expiring = Some((ctx.record.time.moment(ctx.fabric.now()), seconds * 1000));
+        let seconds = *self.rng.pick(&TTL_SECONDS).expect("not empty");
+        self.ttl_ms = seconds * 1000;
         let mut one = self.message(ctx);
         one.message.headers = vec![(TTL_HEADER.into(), seconds.to_string().into())];
         PullOp::Publish(vec![one])
@@ -150,6 +156,7 @@ impl Remover {
         let subject = *self.rng.pick(&SUBJECTS).expect("not empty");
         let body = ctx.record.next_value().to_string().into();
         let mut message = NewMessage { subject: subject.into(), body, ..NewMessage::default() };
+        self.sent.insert(message.body.clone(), ctx.record.time.moment(ctx.fabric.now()));
         if model.extras.allows_ttl && self.rng.chance(1, 10) {
             message.headers.push((TTL_HEADER.into(), "never".into()));
         }
@@ -211,10 +218,11 @@ impl Remover {
         self.must_read = !model.on_read(page)?;
         let time = &mut ctx.record.time;
         let now_ms = time.at(ctx.fabric.now());
+        let lifetime_ms = model.options.max_age_ms.unwrap_or(self.ttl_ms);
+        for body in model.take_expired(page) {
+            time.check_end("the lifetime of a message", self.sent[&body], lifetime_ms, now_ms);
+        }
         if !self.must_read {
-            if let Some((sent, ttl_ms)) = self.expiring.take().filter(|_| was_expiring) {
-                time.check_end("the TTL of a message", sent, ttl_ms, now_ms);
-            }
             return Ok(());
         }
         time.is_awaited |= was_expiring;
