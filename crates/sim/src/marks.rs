@@ -213,6 +213,7 @@ pub const ALL: &[&str] = &[
     "exempt: a full bucket of the archive lost a reply",
     "exempt: a keyspace too small for the damage was dropped",
     "exempt: a leaving node was taken out of a minimal in-sync set",
+    "exempt: a lock had the minimum of an older holder",
     "exempt: a long delete beside other writes was refused",
     "exempt: a majority of clocks dated a shard in the future",
     "exempt: a merge waits for the catalog",

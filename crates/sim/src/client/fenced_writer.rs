@@ -5,10 +5,11 @@ use std::ops::Range;
 
 use atoll_api::{
     AcquireOp, DeleteOp, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply, LockRequestId,
-    MarkOp, Mode, Op, PutOp, Reply, Token, Wait,
+    MarkOp, Mode, Op, PutOp, Reply, Token, ValidTokens, Wait,
 };
 use atoll_base::{Failure, Feature, LeaseId, Rng};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_state_machine::knobs;
 use bytes::Bytes;
 
 use super::ClientContext;
@@ -31,6 +32,8 @@ pub(crate) struct FencedWriter {
     write: (Token, Range<u32>),
     /// The keys of a refused write that are yet to be read.
     unread: Range<u32>,
+    /// Whether the current sweep may keep marks of the lock.
+    may_keep_marks: bool,
     /// The next call of a sweep or of a restart.
     planned: Option<Call>,
 }
@@ -52,6 +55,7 @@ impl FencedWriter {
             last_request: 0,
             write: (Token::default(), 0..0),
             unread: 0..0,
+            may_keep_marks: false,
             planned: None,
         }
     }
@@ -112,6 +116,14 @@ impl FencedWriter {
         Op::Delete(DeleteOp { key: self.key(keys.start).key, end, prev_kv: false })
     }
 
+    /// Whether the lock shares its minimum with an older holder of another lock. Only a tiny knob
+    /// leaves one of the few holders of a run unnamed.
+    fn has_older_minimum(&self, valid: &ValidTokens) -> bool {
+        let is_named = valid.older.iter().any(|(name, _)| *name == self.lock.key);
+        let is_older = Some(valid.minimum) < self.checker.recent_token(0);
+        knobs::named_holder_bytes_max() < 1 << 10 && !is_named && is_older
+    }
+
     fn plan_marks(&mut self, op: MarkOp) {
         self.planned = Some(self.key(0).command(Op::Marks(op)));
     }
@@ -145,7 +157,13 @@ impl FencedWriter {
                 // In other shards a split or merge may come between the steps of a sweep.
                 if let (Group::Fixed(_), Group::Fixed(_)) = (self.group, self.lock.group) {
                     let keyspace = self.lock.group.shard(ctx).keyspace;
-                    self.checker.on_sweep(&swept, keyspace)?;
+                    if self.may_keep_marks {
+                        // Allowed by docs/design/locks.md: "Its other locks share one minimum, so
+                        // their marks may stay until a later sweep."
+                        atoll_base::cov_mark!("exempt: a lock had the minimum of an older holder");
+                    } else {
+                        self.checker.on_sweep(&swept, keyspace)?;
+                    }
                 }
                 if let Some(from) = swept.next {
                     self.plan_marks(MarkOp::Sweep { from });
@@ -194,6 +212,7 @@ impl Workload for FencedWriter {
         match (op, result) {
             (None, Ok(ResponseBody::ValidTokens(valid))) => {
                 let keyspace = self.lock.group.shard(ctx).keyspace;
+                self.may_keep_marks = self.has_older_minimum(&valid);
                 self.plan_marks(MarkOp::Raise { keyspace, valid: *valid });
                 Ok(())
             }
