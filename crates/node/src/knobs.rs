@@ -55,7 +55,7 @@ atoll_base::knobs! {
     collecting_entries: usize = 16, tiny [1, 2];
     /// A compaction of all history leaves at most this much of the values that the last revision
     /// replaced.
-    last_change_bytes_max: usize = 1 << 20, tiny [0, 100];
+    last_change_bytes_max: usize = 1 << 20, tiny [100];
     /// Fewer fencing marks are not swept.
     swept_marks_min: u64 = 4096, tiny [1, 3];
     /// How often fencing marks are swept while their number hardly grows.

@@ -18,17 +18,17 @@ pub(super) fn join(earlier: Option<ResponseBody>, mut response: ResponseBody) ->
     response
 }
 
-/// Makes `request` ask for the page after `response`. Returns false if the read is complete. The
-/// caller of a range with a limit follows the pages itself.
+/// Makes `request` ask for the page after `response`. Returns false if the read is complete.
 pub(super) fn ask_for_next(request: &mut RequestBody, response: &ResponseBody) -> bool {
     match (request, response) {
         (RequestBody::Range { query, .. }, ResponseBody::Range { page, .. })
-            if query.limit.is_none() && query.direction == Direction::Forward =>
+            if query.direction == Direction::Forward =>
         {
             let Some(more) = &page.more else { return false };
             query.start = more.clone();
             query.at = Some(page.revision);
-            true
+            query.limit = query.limit.map(|limit| limit - page.kvs.len() as u64);
+            query.limit != Some(0)
         }
         (
             RequestBody::Stream(StreamQuery::Messages(query)),
