@@ -135,6 +135,11 @@ impl Mix {
         self.upgrades.as_ref().map_or(ClusterFormat::NEWEST, |it| it.first)
     }
 
+    /// A run in which groups may shrink, or have witnesses, tolerates no damage.
+    fn may_damage_logs(&self) -> bool {
+        !self.has_half_failures && !self.has_returns
+    }
+
     /// Lets the cluster begin at a released format that has its protocols and regions.
     fn draw_upgrades(&mut self, shape: &Shape, rng: &mut Rng) {
         let oldest = match shape.primary_backup {
@@ -155,13 +160,13 @@ impl Mix {
             self.has_half_failures |= shape.nodes >= 3 && rng.chance(1, 2);
             self.outages_seed = Some(rng.next_u64());
         }
-        let may_damage = has_all_faults && !self.has_half_failures && shape.replicas >= 3;
+        self.has_returns = has_all_faults && options.rng_for(Extra::Returns).is_some();
+        let may_damage = has_all_faults && self.may_damage_logs() && shape.replicas >= 3;
         let loss_rng = options.rng_for(Extra::LostWrites).filter(|_| may_damage);
         self.lost_writes_seed = loss_rng.map(|mut rng| rng.next_u64());
         // The records of in-sync sets are in the catalog, which the operator bootstraps.
         shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
         let upgrade_rng = options.rng_for(Extra::OldFormat).filter(|_| self.focus == Focus::Any);
-        self.has_returns = has_all_faults && options.rng_for(Extra::Returns).is_some();
         shape.changes |= upgrade_rng.is_some() || self.has_returns;
         self.balances = shape.changes && rng.chance(1, 2);
         self.leaderless = (shape.changes && rng.chance(1, 2)).then_some(shape.replicas);
@@ -191,6 +196,10 @@ impl Mix {
             shape.replicas = 3;
             self.leaderless = self.leaderless.map(|_| shape.replicas);
             self.regions = Regions::random(seed, shape);
+        }
+        if self.has_returns {
+            self.reactions.retain(|kind| !kind.damages_logs());
+            self.operator_pause = Duration::from_millis(200);
         }
         if let Some(mut rng) = options.rng_for(Extra::FullQuotas) {
             self.full_quotas = FullQuotas::random(&mut rng, shape.duration);
@@ -226,7 +235,7 @@ impl Mix {
     pub(crate) fn schedule(&self, rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Schedule {
         let is_possible = |kind: &FaultKind| match self.has_half_failures {
             true => !kind.damages_logs() && *kind != FaultKind::WallJump,
-            false => !kind.is_half_failure(),
+            false => !kind.is_half_failure() && (self.may_damage_logs() || !kind.damages_logs()),
         };
         let kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
         if self.focus == Focus::Any {

@@ -33,6 +33,11 @@ impl Goals<'_, '_> {
             }
             _ if first.is_some() => self.of_shard(catalog.live_shard(first?)?),
             0 => self.of_node(&shards),
+            8.. if shell.mix.has_returns => {
+                let shard = *self.rng.pick(&shards)?;
+                let node = self.rng.pick(&shard.members)?.node;
+                Some(Goal::Members(node, Some(shard.shard), MemberGoal::Remove))
+            }
             1 | 2 => self.of_range(),
             // The balancer merges only what it has split itself.
             4.. if shell.shape.reshapes && !shell.mix.balances => self.of_range(),
@@ -49,10 +54,9 @@ impl Goals<'_, '_> {
     /// Adds a node that has left a shard to it again, in any role.
     pub(super) fn of_return(&mut self, (shard, node): (ShardId, NodeId)) -> Option<Goal> {
         let descriptor = self.catalog.live_shard(shard).filter(|it| it.role_of(node).is_none())?;
-        let has_leader = descriptor.protocol != Protocol::Leaderless;
-        let role = match self.rng.below(3) {
-            0 if has_leader && !self.ctx.shell.shape.damages_logs => Role::Witness,
-            0 | 1 => Role::Learner,
+        let role = match self.rng.below(4) {
+            0 | 1 if descriptor.protocol != Protocol::Leaderless => Role::Witness,
+            0..3 => Role::Learner,
             _ => Role::Voter,
         };
         Some(Goal::Members(node, Some(shard), MemberGoal::Add(role)))
