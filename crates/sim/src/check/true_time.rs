@@ -33,7 +33,8 @@ pub(crate) struct TrueTime {
     small_error_ms: u64,
     pub(crate) is_majority_wrong: bool,
     was_majority_wrong: bool,
-    was_majority_behind: bool,
+    /// The earliest time to which most clocks have gone back.
+    setback_to_ms: Option<u64>,
     /// Whether a node has taken a wrong time when it started.
     pub(crate) is_unknown: bool,
     /// Until this true time, such a node or one that believes it has used a wrong time.
@@ -74,9 +75,16 @@ pub(crate) struct Moment {
 enum Finding {
     /// What was sent at this moment has ended early or got a wrong date.
     Mistimed(Moment, Violation),
-    /// A read of the past was refused at this virtual time. With whether the time that it asked for lies
-    /// after the last write before the first change of a clock.
-    Refused(Time, bool, Violation),
+    /// A read of the past was refused at this virtual time.
+    Refused(Time, Asked, Violation),
+}
+
+/// The time that a read of the past has asked for.
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    ms: u64,
+    /// Whether it lies after the last write before the first change of a clock.
+    is_touched: bool,
 }
 
 impl TrueTime {
@@ -108,7 +116,9 @@ impl TrueTime {
         self.small_error_ms = self.small_error_ms.max(small_ms);
         self.is_majority_wrong = shared_error_ms.is_some();
         self.was_majority_wrong |= self.is_majority_wrong;
-        self.was_majority_behind |= shared_error_ms.is_some_and(|it| it < 0);
+        let behind_ms = shared_error_ms.filter(|it| *it < 0);
+        let shown_ms = behind_ms.map(|it| self.at(now).saturating_add_signed(it));
+        self.setback_to_ms = self.setback_to_ms.into_iter().chain(shown_ms).min();
     }
 
     fn note_change(&mut self, now: Time) {
@@ -119,6 +129,10 @@ impl TrueTime {
     /// Whether the time that nodes use may have jumped.
     pub(crate) fn has_jumped(&self) -> bool {
         self.was_majority_wrong || self.is_unknown || self.has_slept()
+    }
+
+    fn went_back_over(&self, time_ms: u64) -> bool {
+        self.setback_to_ms.is_some_and(|it| it <= time_ms + TOLERATED_SKEW_MS)
     }
 
     pub(crate) fn has_slept(&self) -> bool {
@@ -171,7 +185,7 @@ impl TrueTime {
         let is_touched = last_good.is_none_or(|it| it.sent.ms < time + TOLERATED_SKEW_MS);
         let violation =
             Violation::new("true time", format!("a read as of {time} is refused: {why}"));
-        self.findings.push(Finding::Refused(now, is_touched, violation));
+        self.findings.push(Finding::Refused(now, Asked { ms: time, is_touched }, violation));
         self.is_awaited = true;
     }
 
@@ -194,12 +208,12 @@ impl TrueTime {
                     cov_mark!("exempt: a node without a majority of clocks refused the past");
                 }
                 // Allowed by docs/design/clocks.md: "A period in doubt begins at the last change before the jump"
-                Finding::Refused(_, true, _) if self.has_jumped() => {
+                Finding::Refused(_, Asked { is_touched: true, .. }, _) if self.has_jumped() => {
                     cov_mark!("exempt: a time after a jump of most clocks was refused");
                 }
                 // Allowed by docs/design/clocks.md: "Earlier times are refused too if the clocks went back over them, or if a node has started since"
-                Finding::Refused(..)
-                    if self.was_majority_behind || self.has_jumped() && self.has_restarts =>
+                Finding::Refused(_, asked, _)
+                    if self.went_back_over(asked.ms) || self.has_jumped() && self.has_restarts =>
                 {
                     cov_mark!("exempt: a time before a jump of most clocks was refused");
                 }
