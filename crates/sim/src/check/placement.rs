@@ -124,17 +124,18 @@ impl Placement {
 /// Whether the shard has taken keys from a pinned one whose extra votes the balancer could remove.
 fn inherits_pin(before: &Catalog, after: &Catalog, shard: ShardId) -> bool {
     let Some(new) = after.live_shard(shard) else { return false };
-    let is_exact = matches!(before.replica_goal(new.keyspace), Some(ReplicaGoal::Exactly(_)));
-    let has_policy = Rules::explicit(before, new.keyspace).is_some_and(|it| !it.policy.is_empty());
-    let may_lose_votes = is_exact || has_policy;
-    if !may_lose_votes || after.balance().shard(shard).pin != Pin::Members {
-        return false;
-    }
-    // Allowed by docs/operations.md: "a split or merge passes the pin on with the keys"
-    before.shards_in(new.keyspace, &new.start, new.end.as_deref()).any(|old| {
-        before.balance().shard(old.shard).pin == Pin::Members
-            && before.replicas_wanted(old.keyspace) < Some(votes(old))
-    })
+    let rules = Rules::explicit(before, new.keyspace).filter(|it| !it.policy.is_empty());
+    let asked_for = match (before.replica_goal(new.keyspace), rules) {
+        (Some(ReplicaGoal::Exactly(count)), _) => count,
+        (_, Some(rules)) => rules.replicas,
+        (_, None) => return false,
+    };
+    let mut sources = before.shards_in(new.keyspace, &new.start, new.end.as_deref());
+    // Allowed by docs/operations.md: "If the shard has more votes than `set-replicas` or a region policy asks for, a split or merge passes the pin on with the keys."
+    after.balance().shard(shard).pin == Pin::Members
+        && sources.any(|old| {
+            before.balance().shard(old.shard).pin == Pin::Members && votes(old) > asked_for
+        })
 }
 
 /// BALANCE-3, whoever has started the move.
