@@ -4,6 +4,7 @@ mod catch_up;
 mod exemptions;
 mod injected_bugs;
 mod leaderless;
+mod past_bugs;
 mod pinned;
 mod rare_seeds;
 mod scripts;
