@@ -66,6 +66,7 @@ pub(crate) const IMAGE: Step = ("three nodes from the container image", image::t
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const DEFAULT_BUILD: Step = ("a node with default features", python::test_default_build);
 pub(crate) const EXEMPTIONS: Step = ("exemptions of the checks", long_tests::reach_exemptions);
+pub(crate) const RARE_BUGS: Step = ("past bugs that few seeds catch", long_tests::catch_rare_bugs);
 pub(crate) const BUILD_COVERAGE: Step = ("build of the instrumented simulator", coverage::build);
 pub(crate) const COVERAGE: Step = ("code that no simulated run executes", coverage::check);
 pub(crate) const LIMITS: Step = ("limits that need much data", long_tests::reach_large_limits);

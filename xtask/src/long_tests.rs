@@ -88,6 +88,11 @@ pub(crate) fn reach_exemptions(root: &Path) -> Result<()> {
     require_in_memory(&mut cargo_test(root, &tests))
 }
 
+/// Checks that random runs still catch those of Atoll's past bugs that few seeds reach.
+pub(crate) fn catch_rare_bugs(root: &Path) -> Result<()> {
+    require(&mut cargo_test(root, "--test sim -- --ignored --nocapture past_bugs::"))
+}
+
 pub(crate) fn build_benchmark(root: &Path) -> Result<()> {
     require(&mut cargo(root, &format!("build --quiet --profile test {TEST_BUILD} --bins")))
 }

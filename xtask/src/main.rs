@@ -77,6 +77,8 @@ parts of `soak`:
            [--seed N] [--seeds 400]; [--record] accepts the result
   exemptions
            checks that the simulator and the tests of requests still need each of their exemptions
+  rare-bugs
+           checks that random runs still catch those of Atoll's past bugs that few seeds reach
   limits   runs a node into the limits of the manual that need much data
   aging    ages an engine by 100,000 flushes, and compares it with a young one
   size     runs `atoll-bench size` with a tenth of its data
@@ -164,6 +166,7 @@ fn run_steps(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
         "size" => &[BUILD_BENCHMARK, SIZE],
         "exemptions" => &[EXEMPTIONS],
+        "rare-bugs" => &[RARE_BUGS],
         "limits" => &[LIMITS],
         "aging" => &[BUILD_LONG_TESTS, AGING],
         "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],

@@ -37,6 +37,7 @@ const SUITES: &[(Step, &str)] = &[
     (gate::SPARK, "spark"),
     (gate::DEFAULT_BUILD, "default-build"),
     (gate::EXEMPTIONS, "exemptions"),
+    (gate::RARE_BUGS, "rare-bugs"),
     (gate::COVERAGE, "coverage"),
     (gate::LIMITS, "limits"),
     (gate::AGING, "aging"),
