@@ -1,6 +1,5 @@
 //! Passes a lane's requests through [`FlowControl`](crate::flow_control::FlowControl).
 
-use atoll_api::Reply;
 use atoll_base::{Code, Failure, Role, ShardId, injected_bug};
 use atoll_cluster::{RequestBody, ResponseBody, ShardRequest};
 
@@ -65,9 +64,15 @@ impl Lane {
         let misrouted = leader.admit(&request, &self.turn).err().filter(|it| {
             matches!(it.code, Code::StaleEpoch | Code::NotLeader | Code::NoLeader | Code::Damaged)
         });
+        let is_misrouted = misrouted.is_some();
         let refusal = misrouted.unwrap_or(refusal);
-        let stored = leader.stored_response(&request.body, user.as_deref(), &refusal, &self.turn);
-        self.turn.answer(caller, ResponseBody::Command(stored.unwrap_or(Reply::Failed(refusal))));
+        match leader.stored_response(&request.body, user.as_deref(), &refusal, &self.turn) {
+            Some(stored) => self.turn.answer(caller, ResponseBody::Command(stored)),
+            None if is_misrouted => self.turn.refuse(caller, refusal),
+            None => {
+                self.guarded(request.shard, |it, turn| it.refuse_as_leader(caller, refusal, turn));
+            }
+        }
     }
 
     /// `None` if writes to the shard need not wait, also because this replica would refuse them.

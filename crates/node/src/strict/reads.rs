@@ -63,6 +63,9 @@ pub(crate) enum ReadOp {
     Stream(StreamQuery),
     /// The revision, once the decisions are deleted that existed when the read was confirmed.
     Resolved(Option<Vec<TxnId>>),
+    /// The final refusal of a command. A replaced leader must not give it, because its successor may
+    /// have applied an earlier copy of the command.
+    Refusal(Box<Failure>),
 }
 
 /// What a search in the records of changes counts against the reads of a turn.
@@ -113,6 +116,7 @@ impl ReadOp {
             | Self::Resolved(_)
             | Self::Coordination(_)
             | Self::History(..)
+            | Self::Refusal(_)
             | Self::Stream(_) => false,
         }
     }
@@ -507,6 +511,7 @@ impl Reads {
             ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
                 (Ok(ResponseBody::Revision(newest)), 0)
             }
+            ReadOp::Refusal(failure) => (Err(*failure), 0),
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
             ReadOp::Stream(query) => {
                 return timers.deliveries.on_request(caller, query, state_machine, turn);

@@ -104,6 +104,19 @@ impl Replica {
         self.dispatch(caller, user, request.body, turn);
     }
 
+    /// Refuses a command for good, once this replica has confirmed that it still leads.
+    pub(crate) fn refuse_as_leader(
+        &mut self,
+        caller: PendingRequest,
+        refusal: Failure,
+        turn: &mut TurnContext,
+    ) {
+        match self.check_queues(turn) {
+            Ok(()) => self.reads.push(caller, ReadOp::Refusal(Box::new(refusal))),
+            Err(failure) => turn.refuse(caller, failure),
+        }
+    }
+
     /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.
     fn retryable_if_format_lags(&self, failure: Failure, turn: &TurnContext) -> Failure {
         let Some(state_machine) = self.state_machine() else { return failure };
@@ -324,6 +337,11 @@ impl Replica {
         }
         self.check_reshaping(&request.body, turn.now)?;
         self.admit_sizes(request, turn)?;
+        self.check_queues(turn)
+    }
+
+    fn check_queues(&self, turn: &TurnContext) -> Result<(), Failure> {
+        let shard = self.descriptor.shard;
         let max = turn.config.limits.requests_per_shard_max;
         let waiting = self.writes.len().max(self.reads.len());
         if waiting >= max {

@@ -112,3 +112,18 @@ fn repeat_that_missed_a_split_is_sent_to_the_new_shard() {
     assert_eq!(cluster.answer(CALL).unwrap_err().code, Code::StaleEpoch);
     assert_counted_once(&mut cluster, child);
 }
+
+#[test]
+fn replaced_leader_does_not_refuse_what_its_successor_has_applied() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.put(DATA, "a", "1");
+    let old = cluster.leader(DATA);
+    // Its process is paused, so it still takes itself for the leader.
+    cluster.cut.insert(old);
+    cluster.nodes.get_mut(&old).unwrap().is_up = false;
+    cluster.ask_leader(DATA, &increment(1)).unwrap();
+    cluster.nodes.get_mut(&old).unwrap().is_up = true;
+    send_at_quota(&mut cluster, old, DATA, 1);
+    assert_eq!(cluster.answer(CALL).unwrap_err().code, Code::NotLeader);
+    assert_counted_once(&mut cluster, DATA);
+}
