@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Feature, injected_bug};
+use atoll_base::{Feature, NodeId, injected_bug};
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan::operation;
 use atoll_cluster::report::has_silent_nodes;
@@ -26,7 +26,7 @@ impl Round<'_> {
                 && has_silent_nodes(&report.waiting_for)
                 && let Some(shard) = self.view.catalog.live_shard(report.shard)
                 && report.epoch == shard.epoch
-                && !self.has_unblocked_leader(shard)
+                && !self.may_be_replaced(leader, shard)
                 && !injected_bug!(BlockedChangeKept)
                 && self.give_up_change(shard)
             {
@@ -41,9 +41,13 @@ impl Round<'_> {
         }
     }
 
-    /// A replaced leader that is cut off finds all other nodes silent, and a primary below its
-    /// min-in-sync does not even step down. Its successor may have made the change.
-    fn has_unblocked_leader(&self, shard: &Descriptor) -> bool {
+    /// A replaced leader that is cut off finds all other nodes silent, although its successor may have
+    /// made the change. A primary below its min-in-sync never steps down, but the catalog names its
+    /// successor. A Raft leader steps down soon.
+    fn may_be_replaced(&self, leader: NodeId, shard: &Descriptor) -> bool {
+        if let Some(primary) = self.view.catalog.in_sync(shard.shard).and_then(|it| it.primary) {
+            return primary != leader;
+        }
         let mut reports = self.view.reports.values().filter_map(|it| it.replicas.get(&shard.shard));
         reports
             .any(|it| it.is_leader && it.epoch == shard.epoch && !has_silent_nodes(&it.waiting_for))

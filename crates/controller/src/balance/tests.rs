@@ -9,7 +9,7 @@ mod splits;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_api::TxnOp;
+use atoll_api::{TxnOp, TxnStep};
 use atoll_base::member::Member;
 use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, Role, ShardId, Time};
 use atoll_cluster::catalog::NodeRecord;
@@ -390,6 +390,36 @@ fn change_is_not_undone_for_a_replaced_leader_that_is_cut_off() {
     assert!(!undoes(&reports));
     reports.get_mut(&NodeId(1)).unwrap().replicas.get_mut(&DEFAULT).unwrap().is_leader = false;
     assert!(undoes(&reports));
+}
+
+#[test]
+fn only_the_primary_that_the_catalog_names_gets_its_change_undone() {
+    let mut model = Model::new(3);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.create("a", Protocol::PrimaryBackup, 1);
+    model.join(4);
+    let shard = model.shards().pop().unwrap();
+    let (id, replaced, primary) = (shard.shard, shard.members[0].node, shard.members[1].node);
+    model.apply(|c| members::add(c, id, NodeId(4), Role::Learner));
+    model.rounds(2);
+    let mut in_sync = model.catalog.in_sync(id).unwrap().clone();
+    in_sync.primary = Some(primary);
+    let TxnStep::Txn(takeover) = plan::in_sync::update([(id, in_sync)]).then.remove(0) else {
+        panic!("each update is a transaction");
+    };
+    model.apply(|_| Ok(Some(takeover)));
+    for (blocked, other) in [(replaced, primary), (primary, replaced)] {
+        let mut reports = model.reports();
+        // The successor's report may be missing, and the replaced primary still reports that it leads.
+        reports.get_mut(&other).unwrap().replicas.get_mut(&id).unwrap().is_leader =
+            other == replaced;
+        let report = reports.get_mut(&blocked).unwrap().replicas.get_mut(&id).unwrap();
+        report.is_leader = true;
+        report.waiting_for = with_silent_nodes("node 4 to catch up".to_owned(), [NodeId(4)]);
+        let actions = model.planner.plan(model.now, &model.catalog, &reports);
+        let undoes = actions.iter().any(|it| matches!(it, Action::Undo { .. }));
+        assert_eq!(undoes, blocked == primary, "node {blocked}");
+    }
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Operations in the same model, while the balancer runs. Each step has a new planner.
 
-use atoll_api::TxnStep;
 use atoll_base::{Code, Happened, LogIndex};
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation::{self, *};
