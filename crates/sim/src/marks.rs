@@ -204,6 +204,7 @@ pub const ALL: &[&str] = &[
     "exempt: a change of retention waited for an earlier one",
     "exempt: a change of voters needs a node that failed after its probe",
     "exempt: a change that waited beside a lasting fault was cancelled",
+    "exempt: a command waited for an upgrade",
     "exempt: a counter of an old format had no row at zero",
     "exempt: a damaged replica forgets its votes",
     "exempt: a damaged replica may return with an older state",
