@@ -142,7 +142,10 @@ impl Selection {
                     module => self.add_process_tests(&format!("{module}::")),
                 }
             }
-            ["crates", "server", "tests", "data", ..] => self.add_process_tests("upgrade::"),
+            ["crates", "server", "tests", "data", ..] => {
+                self.crates.insert("server".to_owned());
+                self.add_process_tests("upgrade::");
+            }
             ["crates", name, ref rest @ ..] if self.graph.contains_key(name) => {
                 self.add_crate(name, rest);
             }
