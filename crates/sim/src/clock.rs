@@ -1,6 +1,8 @@
 //! A node's clocks: the monotonic one has a random origin and drifts, the wall clock has a small
 //! offset, and faults add an error.
 
+use std::time::Duration;
+
 use atoll_base::{Rng, Time, Timestamp};
 
 /// The wall clock of a node without skew at the simulation's start.
@@ -29,6 +31,10 @@ pub struct NodeClock {
     pub(crate) knows_time: bool,
     /// Whether the node has used a wrong time before it could know the right one, since the last inspection.
     pub(crate) was_misled: bool,
+    /// How far the time that the node used last was ahead of the true time.
+    pub(crate) used_error_ms: i64,
+    /// When the node has corrected its time forward by a small step, since the last inspection.
+    pub(crate) corrections: Vec<(Time, Duration)>,
     /// Whether the node's time has been behind ever since the last sleep.
     pub(crate) has_missed_sleep: bool,
     /// When the node last found no majority of clocks.
@@ -49,6 +55,8 @@ impl NodeClock {
             step: (Time::ZERO, 0),
             knows_time: false,
             was_misled: false,
+            used_error_ms: 0,
+            corrections: Vec::new(),
             has_missed_sleep: false,
             in_doubt_at: None,
         }

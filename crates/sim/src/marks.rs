@@ -233,6 +233,7 @@ pub const ALL: &[&str] = &[
     "exempt: a shard forgot a session",
     "exempt: a shard gave up a vote beyond its goal",
     "exempt: a shard with a survival goal moved beside a lost voter",
+    "exempt: a small step of a node's time shortened a period",
     "exempt: a split was finished by its in-sync set",
     "exempt: a subscriber was told of a loss of unknown size",
     "exempt: a takeover waits for the catalog",

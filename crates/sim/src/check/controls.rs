@@ -71,15 +71,28 @@ impl Received {
         Ok(has_pace)
     }
 
-    /// Checks the rate in the periods that end before `until`.
+    /// Checks the rate in the periods that end before `until`. At the times of `corrections`, a node's
+    /// time has stepped forward.
     ///
     /// # Errors
     /// The first period with too many messages.
-    pub fn check_rate(&self, until: Time) -> Result<(), Violation> {
+    pub fn check_rate(
+        &self,
+        until: Time,
+        corrections: &[(Time, Duration)],
+    ) -> Result<(), Violation> {
         let times = &self.times[..self.times.partition_point(|time| *time < until)];
         times.windows(DELIVERIES_MAX as usize + 1).try_for_each(|times| {
-            let length = times[times.len() - 1].since(times[0]);
-            require(length >= PERIOD, "limits", || {
+            let (first, last) = (times[0], times[times.len() - 1]);
+            let length = last.since(first);
+            let within = corrections.iter().filter(|(at, _)| (first..=last).contains(at));
+            let step = within.map(|(_, step)| *step).max().unwrap_or_default();
+            if length < PERIOD && length + step >= PERIOD {
+                // Allowed by docs/design/clocks.md: "Smaller steps are followed at once, so a duration
+                // can end that much early."
+                atoll_base::cov_mark!("exempt: a small step of a node's time shortened a period");
+            }
+            require(length + step >= PERIOD, "limits", || {
                 format!(
                     "programs got {} messages in {length:?}: {times:?} (STREAM-16)",
                     times.len()

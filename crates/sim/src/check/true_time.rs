@@ -26,6 +26,8 @@ pub(crate) struct TrueTime {
     slept_ms: u64,
     /// The length of the last sleep, while a node runs that has no way to know of it.
     pub(crate) unheard_sleep_ms: u64,
+    /// When a node has corrected its time forward by a small step, and by how much.
+    pub(crate) corrections: Vec<(Time, Duration)>,
     /// The first and the last change of a clock.
     pub(crate) first_change: Option<Time>,
     pub(crate) changed_at: Time,

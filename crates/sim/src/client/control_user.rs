@@ -347,7 +347,8 @@ impl ControlUser {
             // Allowed by docs/job-queue.md: "A jump of most clocks can end the present period early."
             cov_mark!("exempt: a rate was checked only until most clocks jumped");
         }
-        ctx.record.note(self.received.check_rate(first_jump.unwrap_or(Time::MAX)));
+        ctx.record
+            .note(self.received.check_rate(first_jump.unwrap_or(Time::MAX), &time.corrections));
     }
 
     fn worker_request(&mut self, slot: usize, ctx: &mut ClientContext<'_>) -> Option<RequestBody> {

@@ -125,6 +125,7 @@ impl World {
         let time = &mut self.record.time;
         time.has_restarts = self.crashes > 0;
         self.nodes.iter_mut().for_each(|it| it.note_doubt(now));
+        self.nodes.iter_mut().for_each(|it| time.corrections.append(&mut it.clock.corrections));
         time.in_doubt_at = self.nodes.iter().filter_map(|it| it.clock.in_doubt_at).max();
         time.judge()?;
         self.allow_for_recovery();

@@ -90,8 +90,19 @@ impl SimNode {
                 .trace_line(format_args!("n{} health: time {time:?}, faults {faults:?}", self.id));
             self.give_all(|| Input::Health(health.clone()), fabric);
         }
+        self.note_correction(now);
         self.note_first_time(now);
         self.note_doubt(now);
+    }
+
+    /// Notes whether the node's time has stepped forward since the last call.
+    fn note_correction(&mut self, now: Time) {
+        let error_ms = self.reading(now).time.0 as i64 - self.clock.true_time(now).0 as i64;
+        let before = std::mem::replace(&mut self.clock.used_error_ms, error_ms);
+        let step_ms = u64::try_from(error_ms - before).unwrap_or(0);
+        if (1..=WRONG_MS).contains(&step_ms) {
+            self.clock.corrections.push((now, Duration::from_millis(step_ms)));
+        }
     }
 
     pub(super) fn note_doubt(&mut self, now: Time) {
