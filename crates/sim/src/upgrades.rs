@@ -6,11 +6,7 @@
 
 use std::time::Duration;
 
-use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Rng, Time};
-use atoll_cluster::{Catalog, plan};
-
-use crate::client::bootstrap::node_record;
 
 /// The formats of one run.
 #[derive(Clone, Debug)]
@@ -43,16 +39,5 @@ impl Upgrades {
     pub(crate) fn wanted(&self, now: Time) -> ClusterFormat {
         let due = self.steps.iter().rfind(|(at, _)| *at <= now);
         due.map_or(self.first, |(_, format)| *format)
-    }
-}
-
-/// Plans the next step towards `wanted`: each node records its build, and then the format is raised.
-pub(crate) fn next_step(catalog: &Catalog, wanted: ClusterFormat) -> Option<TxnOp> {
-    if catalog.format() >= wanted {
-        return None;
-    }
-    match catalog.nodes().find(|node| node.format() < wanted) {
-        Some(node) => plan::members::put_node(catalog, &node_record(node.id)).ok()?,
-        None => plan::upgrade(catalog, wanted).ok()?,
     }
 }

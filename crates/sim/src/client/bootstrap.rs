@@ -1,4 +1,4 @@
-//! The catalog that the operator writes first, and the records of nodes that join later.
+//! The catalog that the operator writes first, the records of nodes that join later, and upgrades.
 
 use atoll_api::{PutOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Feature, Incarnation, KeyspaceId, NodeId, ShardId};
@@ -65,6 +65,17 @@ fn use_format(txn: &mut TxnOp, format: ClusterFormat) {
 pub(super) fn register_node(catalog: &Catalog, shape: &Shape) -> Option<TxnOp> {
     let id = (1..=shape.all_nodes() as u64).map(NodeId).find(|id| catalog.node(*id).is_none())?;
     plan::members::put_node(catalog, &node_record(id)).ok()?
+}
+
+/// Plans the next step towards `wanted`: each node records its build, and then the format is raised.
+pub(super) fn next_upgrade_step(catalog: &Catalog, wanted: ClusterFormat) -> Option<TxnOp> {
+    if catalog.format() >= wanted {
+        return None;
+    }
+    match catalog.nodes().find(|node| node.format() < wanted) {
+        Some(node) => plan::members::put_node(catalog, &node_record(node.id)).ok()?,
+        None => plan::upgrade(catalog, wanted).ok()?,
+    }
 }
 
 pub(crate) fn initial_nodes(count: usize) -> Vec<BootstrapNode> {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
-use super::bootstrap::{founding, register_node};
+use super::bootstrap::{founding, next_upgrade_step, register_node};
 use super::goals::Goals;
 use super::jobs::command;
 use super::leaderless_user::LEADERLESS;
@@ -34,7 +34,6 @@ use crate::check::placement;
 use crate::mix::Focus;
 use crate::script::{Change, Operating, Script};
 use crate::shape::Shape;
-use crate::upgrades;
 
 /// The timeout of one step.
 const STEP: Duration = Duration::from_secs(4);
@@ -401,10 +400,7 @@ impl Caller for Operator {
 /// The next step of an upgrade that is due. Every run ends at the newest format.
 fn next_upgrade(catalog: &Catalog, ctx: &ClientContext<'_>) -> Option<TxnOp> {
     let planned = ctx.shell.mix.upgrades.as_ref()?.wanted(ctx.fabric.now());
-    upgrades::next_step(
-        catalog,
-        if ctx.record.is_closing { ClusterFormat::NEWEST } else { planned },
-    )
+    next_upgrade_step(catalog, if ctx.record.is_closing { ClusterFormat::NEWEST } else { planned })
 }
 
 fn toggle_drain(node: &mut NodePolicy) {

@@ -14,16 +14,17 @@ use crate::faults::{Damage, Fault, FaultKind, Target};
 /// An entry of a log write.
 pub(super) type EntryId = (ShardId, LogIndex, Term);
 
-/// Draws the times after which the next suitable write is lost, the first one last.
-pub(super) fn random_times(end: Time, rng: &mut Rng) -> Vec<Time> {
-    // Near the end of the faults, no change of the leader hides that the follower stays behind.
-    let mut times = vec![Time(end.0 - rng.below(end.0 / 10))];
-    times.extend((0..rng.below(3)).map(|_| Time(rng.below(end.0))));
-    times.sort_by_key(|time| std::cmp::Reverse(*time));
-    times
-}
-
 impl World {
+    /// Draws the times after which the next suitable write is lost.
+    pub(super) fn plan_lost_writes(&mut self, mut rng: Rng) {
+        let end = self.healed;
+        // Near the end of the faults, no change of the leader hides that the follower stays behind.
+        let mut times = vec![Time(end.0 - rng.below(end.0 / 10))];
+        times.extend((0..rng.below(3)).map(|_| Time(rng.below(end.0))));
+        times.sort_by_key(|time| std::cmp::Reverse(*time));
+        self.lost_write_times = times;
+    }
+
     /// The entries of the node's write in progress, if a loss is due and may hit that write.
     pub(super) fn write_to_lose(&self, node: NodeId) -> Option<Vec<EntryId>> {
         let is_due = *self.lost_write_times.last()? <= self.fabric.now() && !self.is_healed();

@@ -131,7 +131,7 @@ pub(crate) struct World {
     /// The node whose code has run last.
     last_active: Option<NodeId>,
     lasting: Option<Lasting>,
-    /// See [`lost_writes::random_times`].
+    /// The times after which a log write is lost, the first one last.
     lost_write_times: Vec<Time>,
     service: Service,
     /// The last liveness probe of each shard.
@@ -232,7 +232,7 @@ impl World {
             self.observer.logs.voters(descriptor.shard, voters);
         }
         if let Some(seed) = self.shell.mix.lost_writes_seed {
-            self.lost_write_times = lost_writes::random_times(self.healed, &mut Rng::new(seed));
+            self.plan_lost_writes(Rng::new(seed));
         }
         for i in 0..self.nodes.len() {
             self.boot(i);
