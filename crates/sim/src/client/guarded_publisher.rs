@@ -256,7 +256,8 @@ impl Caller for GuardedPublisher {
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => return,
-            SlotOutcome::Free(_) if ctx.record.is_closing => return,
+            // A broken stream can end all calls of a transaction at once, which sets the timer.
+            SlotOutcome::Free(_) if ctx.record.is_closing || self.running.is_some() => return,
             SlotOutcome::Free(_) if ctx.has(Feature::MessagesInTransactions) => self.next(ctx),
             SlotOutcome::Free(_) => {}
             SlotOutcome::Ended { job, end, .. } => self.ended(job, end.into_result(), ctx),
