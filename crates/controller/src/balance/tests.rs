@@ -380,8 +380,10 @@ fn change_is_not_undone_for_a_replaced_leader_that_is_cut_off() {
     model.apply(|c| members::add(c, DEFAULT, NodeId(4), Role::Learner));
     model.rounds(2);
     let mut reports = model.reports();
+    for (node, report) in &mut reports {
+        report.replicas.get_mut(&DEFAULT).unwrap().is_leader = [1, 3].contains(&node.0);
+    }
     let replaced = reports.get_mut(&NodeId(3)).unwrap().replicas.get_mut(&DEFAULT).unwrap();
-    replaced.is_leader = true;
     replaced.waiting_for = with_silent_nodes("node 4 to catch up".to_owned(), [NodeId(4)]);
     let mut undoes = |reports: &Reports| {
         let actions = model.planner.plan(model.now, &model.catalog, reports);
