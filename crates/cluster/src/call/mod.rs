@@ -61,8 +61,10 @@ pub struct Call {
 pub(crate) enum Kind {
     /// Changes no data.
     Read,
-    /// A write that is idempotent, or whose id belongs to a caller that may have sent it before.
+    /// A command that is idempotent, or whose id belongs to a caller that may have sent it before.
     Repeatable,
+    /// A write of a leaderless shard that counts once however often it is applied.
+    Idempotent,
     /// A write that would count twice and has no id: an addition to a leaderless counter.
     Once,
     /// A write that takes an id.
@@ -153,7 +155,7 @@ impl Call {
     /// An operation of a leaderless shard.
     #[must_use]
     pub fn leaderless(op: &LeaderlessOp) -> Self {
-        let write = if op.is_repeatable() { Kind::Repeatable } else { Kind::Once };
+        let write = if op.is_repeatable() { Kind::Idempotent } else { Kind::Once };
         Self::new(if op.is_write() { write } else { Kind::Read }, None)
     }
 
@@ -326,6 +328,10 @@ impl Call {
             (Kind::Prepare(_), Code::Conflict) => Next::end(self.with_earlier_attempts(failure)),
             (Kind::Prepare(_) | Kind::Commit(_), Code::StaleEpoch) => {
                 Next::end(self.with_earlier_attempts(moved().with_happened(failure.happened)))
+            }
+            // A shard that damage has stopped can't tell whether it has applied an earlier copy.
+            (Kind::Repeatable, Code::Damaged) if is_refusal && failure.retry == Retry::Never => {
+                Next::end(failure.with_happened(Happened::Maybe))
             }
             // Only the catalog knows whether the keyspace is dropped.
             (Kind::Recovery, Code::NotFound) => {

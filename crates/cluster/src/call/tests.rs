@@ -67,6 +67,16 @@ fn lost_response_is_remembered_by_every_kind_of_write() {
 }
 
 #[test]
+fn stopped_shard_does_not_deny_a_write_that_its_caller_may_have_sent_before() {
+    let stopped = Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, "stopped") };
+    for (kind, happened) in [(Kind::Repeatable, Maybe), (Kind::Write, No), (Kind::Idempotent, No)] {
+        let mut case = Case::new(kind);
+        let end = case.call.on_failure(stopped.clone(), LONG, &mut case.retries).end;
+        assert_eq!(end, Some(stopped.clone().with_happened(happened)), "{kind:?}");
+    }
+}
+
+#[test]
 fn write_of_unknown_outcome_is_not_repeated_in_another_keyspace() {
     let cases = [
         (Case::lost(Kind::Write), Err(Maybe)),

@@ -296,8 +296,8 @@ impl Reads {
         leader: Option<NodeId>,
         turn: &mut TurnContext,
     ) {
-        let failure = Failure::new(Code::NotLeader, "leadership could not be confirmed for a read")
-            .with_leader(leader);
+        let failure =
+            Failure::new(Code::NotLeader, "leadership could not be confirmed").with_leader(leader);
         self.count -= reads.len();
         for (caller, _) in reads {
             turn.refuse(caller, failure.clone());
@@ -409,7 +409,7 @@ impl Reads {
 
     /// Fails reads past their deadline.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
-        let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the read waited")
+        let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the request waited")
             .with_happened(atoll_base::Happened::No);
         let now = turn.now;
         let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));

@@ -94,6 +94,10 @@ impl Replica {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, user.as_deref(), &failure, turn);
+            let has_id = matches!(request.body, RequestBody::Command(Command { id: Some(_), .. }));
+            if stored.is_none() && has_id && failure.code == Code::PreconditionFailed {
+                return self.refuse_as_leader(caller, failure, turn);
+            }
             let place = self.refused_step(&request.body, &failure, turn);
             let reply = stored.unwrap_or(Reply::Failed(failure).at(place));
             turn.answers.push(caller.answer(Ok(ResponseBody::Command(reply))));

@@ -142,8 +142,8 @@ impl Replica {
             && core.term_at(self.applied.next()).is_some_and(|term| term < core.term())
     }
 
-    /// The cached response to a retried command whose keys a split has since divided, or for which
-    /// there is no space now.
+    /// The cached response to a retried command whose keys a split has since divided, or which this
+    /// node refuses for a reason that an earlier copy may not have met: a lack of space, or the format.
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
@@ -155,9 +155,9 @@ impl Replica {
         let has_many_keys = matches!(op, Op::Guarded(_))
             || matches!(op.describe().target, Target::Txn(_) | Target::Delete(_));
         let is_divided = refusal.code == Code::StaleEpoch && has_many_keys;
-        if !is_divided
-            && (refusal.code != Code::DiskFull || injected_bug!(RepeatRefusedWithoutSpace))
-        {
+        let lacks_space =
+            refusal.code == Code::DiskFull && !injected_bug!(RepeatRefusedWithoutSpace);
+        if !is_divided && !lacks_space && refusal.code != Code::PreconditionFailed {
             return None;
         }
         let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {

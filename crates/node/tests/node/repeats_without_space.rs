@@ -1,9 +1,12 @@
-//! A lack of space is no final refusal for the repeat of a write that takes effect.
+//! The repeat of a write that takes effect gets no final refusal, for a lack of space or for the format.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_api::increment::Increment;
 use atoll_api::{Command, CommandId, Reply};
-use atoll_base::{ClientId, Code, Epoch, Failure, Happened, NodeId, Sequence, ShardId, Time};
+use atoll_base::{
+    ClientId, ClusterFormat, Code, Epoch, Failure, Feature, Happened, NodeId, Sequence, ShardId,
+    Time,
+};
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, plan};
 use atoll_node::{Input, Maintenance};
 use bytes::Bytes;
@@ -125,5 +128,33 @@ fn replaced_leader_does_not_refuse_what_its_successor_has_applied() {
     cluster.nodes.get_mut(&old).unwrap().is_up = true;
     send_at_quota(&mut cluster, old, DATA, 1);
     assert_eq!(cluster.answer(CALL).unwrap_err().code, Code::NotLeader);
+    assert_counted_once(&mut cluster, DATA);
+}
+
+#[test]
+fn replaced_leader_that_missed_an_upgrade_does_not_refuse_an_applied_write() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.format_max = Feature::Increments.format_before();
+    for node in (1..=3).map(NodeId) {
+        cluster.crash(node);
+        cluster.start(node);
+    }
+    cluster.put(DATA, "a", "1");
+    let refusal = cluster.ask_leader(DATA, &increment(1)).unwrap_err();
+    assert_eq!((refusal.code, refusal.happened), (Code::PreconditionFailed, Happened::No));
+
+    // The leader is paused while the others are upgraded.
+    let old = cluster.leader(DATA);
+    cluster.cut.insert(old);
+    cluster.misses_format.insert(old);
+    cluster.format_max = ClusterFormat::NEWEST;
+    for node in cluster.nodes.values_mut() {
+        node.is_up = node.id != old;
+        node.inputs.push(Input::Format(ClusterFormat::NEWEST));
+    }
+    cluster.ask_leader(DATA, &increment(1)).unwrap();
+    cluster.nodes.get_mut(&old).unwrap().is_up = true;
+    let repeat = cluster.call(old, DATA, increment(1));
+    assert_eq!(cluster.answer(repeat).unwrap_err().code, Code::NotLeader);
     assert_counted_once(&mut cluster, DATA);
 }

@@ -40,9 +40,7 @@ impl ClientContext<'_> {
         if !refusals.any(|refusal| refusal == failure) {
             return failure;
         }
-        // Allowed by docs/grpc.md: "or for the cluster's format says nothing about earlier copies of
-        // the request, so repeat it with the same id"
-        atoll_base::cov_mark!("exempt: a command waited for an upgrade");
+        atoll_base::cov_mark!("a command waited for an upgrade");
         Failure {
             retry: Retry::After(UPGRADE_PAUSE),
             ..Failure::new(Code::Overloaded, failure.message)
