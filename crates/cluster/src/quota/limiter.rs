@@ -24,6 +24,8 @@ pub struct Limiter {
     /// Likewise for byte quotas.
     exempt_from_bytes: BTreeMap<CallerId, Time>,
     nodes: usize,
+    /// The keyspaces that were full before the node started, until the catalog shows their quotas.
+    recalled: BTreeMap<KeyspaceId, u64>,
 }
 
 /// A keyspace with a quota.
@@ -46,6 +48,19 @@ struct Shard {
 }
 
 impl Limiter {
+    /// The limiter of a node that had these [`Self::full_keyspaces`] when it stopped (QUOTA-4).
+    #[must_use]
+    pub fn recalling(recalled: BTreeMap<KeyspaceId, u64>) -> Self {
+        Self { recalled, ..Self::default() }
+    }
+
+    /// The keyspaces that are at their byte quotas, each with its limit.
+    #[must_use]
+    pub fn full_keyspaces(&self) -> BTreeMap<KeyspaceId, u64> {
+        let limits = self.keyspaces.iter().filter_map(|(id, it)| Some((*id, it.bytes.as_ref()?)));
+        limits.filter(|(_, it)| it.is_full()).map(|(id, it)| (id, it.limit)).collect()
+    }
+
     /// Whether no keyspace has a quota.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -122,6 +137,11 @@ impl Limiter {
             if limited.bytes.as_ref().map(|it| it.limit) != quota.bytes {
                 let earlier = limited.bytes.take();
                 limited.bytes = quota.bytes.map(|limit| ByteLimit::new(limit, earlier, now));
+            }
+            if let Some(bytes) = &mut limited.bytes
+                && self.recalled.get(&id) == Some(&bytes.limit)
+            {
+                bytes.recalled_bytes = self.recalled.remove(&id).unwrap_or_default();
             }
             let kept = limited.rate.take().filter(|it| Some(it.limit) == quota.rate);
             limited.rate = kept.or_else(|| Some(RateLimit::new(quota.rate?, self.nodes, now)));

@@ -26,6 +26,8 @@ pub(super) struct ByteLimit {
     size: StoredSize,
     /// The live bytes of the last sum in which no shard was missing.
     complete_bytes: Option<u64>,
+    /// Stands in for that sum after a restart: the limit that the keyspace had reached before.
+    pub(super) recalled_bytes: u64,
     grace_until: Option<Time>,
     /// The total bytes that the limit has found when it was set.
     found_bytes: u64,
@@ -95,10 +97,10 @@ impl ByteLimit {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.size.quota_bytes().max(self.complete_bytes.unwrap_or(0))
+        self.size.quota_bytes().max(self.complete_bytes.unwrap_or(self.recalled_bytes))
     }
 
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.live_bytes() >= self.limit
     }
 

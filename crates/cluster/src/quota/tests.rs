@@ -284,3 +284,20 @@ fn user_gets_a_tenth_of_the_shards_that_others_leave() {
     assert_eq!(create(&catalog, Some("u"), "c"), Ok(None));
     assert!(create(&catalog, Some("v"), "d").is_ok() && create(&catalog, None, "d").is_ok());
 }
+
+#[test]
+fn full_keyspace_stays_full_after_a_restart_until_it_is_measured() {
+    let admits_put = |limiter: &mut Limiter| admit(limiter, put(), Time::ZERO).is_ok();
+    let mut before = limiter(&catalog(Some(100), None, &[]));
+    before.on_reports(&sizes(&[(2, Some(120))]), &[]);
+    for (limit, is_full) in [(100, true), (90, false)] {
+        let mut restarted = Limiter::recalling(before.full_keyspaces());
+        // The catalog that a node has stored may be older than the quota.
+        restarted.on_catalog(&catalog(None, Some(1000), &[]), Time::ZERO);
+        restarted.on_catalog(&catalog(Some(limit), None, &[]), Time::ZERO);
+        restarted.on_reports(&sizes(&[(2, None)]), &[]);
+        assert_eq!(admits_put(&mut restarted), !is_full, "limit {limit}");
+        restarted.on_reports(&sizes(&[(2, Some(10))]), &[]);
+        assert!(admits_put(&mut restarted) && restarted.full_keyspaces().is_empty());
+    }
+}

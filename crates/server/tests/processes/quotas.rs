@@ -189,6 +189,22 @@ async fn byte_quota_holds_over_shards_and_failures_until_keys_are_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_keyspace_takes_no_write_after_a_restart() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    fill(&keyspace, "k/", 20).await;
+    run(&cluster, "keyspace quota default --bytes 150KiB").await;
+    refused_put(&keyspace).await;
+    let file = cluster.data(1).join("FULL");
+    eventually("it is noted", LONG, async || file.metadata().map_err(|it| it.to_string())).await;
+    cluster.stop_node(1).await;
+    cluster.start_node(1);
+    assert_eq!(keyspace.put("late", "").await.unwrap_err().code, Code::DiskFull);
+    keyspace.delete_range(Keys::prefix("k/"), Previous::Drop).await.unwrap();
+    accepted_put(&keyspace, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_etcd_and_nats_get_their_own_errors() {
     let mut ports = Ports::new();
     let address = format!("127.0.0.1:{}", ports.reserve());

@@ -44,7 +44,7 @@ impl Tasks {
         tasks.spawn("the cleanup of dropped shards", dropped_shards::run(ctx(), client()));
         let balancer = balance(config(), ctx(), client());
         tasks.spawn("the balancer", Background::run(&ctx().diagnostics, balancer));
-        tasks.spawn("the exchange of quota reports", follow_quotas(ctx(), client()));
+        tasks.spawn("the exchange of quota reports", follow_quotas(config(), ctx(), client()));
         tasks
     }
 

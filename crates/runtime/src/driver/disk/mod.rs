@@ -4,6 +4,7 @@ pub(super) mod damaged_engine;
 pub(super) mod disk_full;
 pub(super) mod disk_reserve;
 pub(super) mod format;
+pub(super) mod full_keyspaces;
 pub(super) mod generation;
 pub(super) mod guarded;
 pub(super) mod identity;

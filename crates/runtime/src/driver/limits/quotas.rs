@@ -9,7 +9,7 @@ use std::time::Duration;
 use atoll_api::{Command, KeyRange, Op};
 use atoll_base::{Code, Failure, NodeId, Revision, Rng, ShardId};
 use atoll_client::Client;
-use atoll_cluster::quota::{QuotaReport, QuotaRequest, QuotaResponse};
+use atoll_cluster::quota::{Limiter, QuotaReport, QuotaRequest, QuotaResponse};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::ReplicaUsage;
 use atoll_cluster::{LaneAddress, RequestBody, ResponseBody, ShardRequest, ShardResponse};
@@ -17,6 +17,8 @@ use atoll_node::Input;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
+use crate::config::NodeConfig;
+use crate::driver::disk::full_keyspaces::FullKeyspacesFile;
 use crate::driver::node_context::{LocalCaller, NodeContext};
 use crate::mutex::lock;
 
@@ -104,7 +106,9 @@ impl NodeContext {
 }
 
 /// Keeps the limiter current, until it is aborted. It sends nothing while there is no quota.
-pub async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
+pub async fn follow_quotas(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
+    let mut file = FullKeyspacesFile::open(&config.data);
+    *lock(&ctx.quotas.limiter) = Limiter::recalling(file.contents().clone());
     let (mut changes, mut caller) = (ctx.catalog.readiness(), LocalCaller::new(ctx.clone()));
     let (mut known, mut next_round, mut next_compaction) =
         (Revision::ZERO, Instant::now(), Instant::now());
@@ -124,6 +128,9 @@ pub async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
         if full != full_shards {
             full_shards = full;
             ctx.lanes.broadcast(|| Input::OverQuota(full_shards.clone()));
+        }
+        if known > Revision::ZERO {
+            file.update(lock(&ctx.quotas.limiter).full_keyspaces());
         }
         if !ctx.quotas.has_any.load(Relaxed) {
             // Cannot fail: `ctx` owns the sender.

@@ -1,0 +1,68 @@
+//! The file `FULL`: the keyspaces that are at their byte quotas (QUOTA-4).
+//!
+//! A node that restarts has to count its shards again. Without this file, a full keyspace would take
+//! writes meanwhile. Nothing else depends on the file, so one that can't be read counts as empty.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use atoll_base::KeyspaceId;
+use tokio::task::JoinHandle;
+
+use super::identity::replace_file;
+
+const FILE: &str = "FULL";
+
+pub(crate) struct FullKeyspacesFile {
+    folder: PathBuf,
+    /// Each keyspace with its limit in bytes.
+    contents: BTreeMap<KeyspaceId, u64>,
+    last_write: Option<JoinHandle<()>>,
+}
+
+impl FullKeyspacesFile {
+    pub(crate) fn open(folder: &Path) -> Self {
+        let text = std::fs::read_to_string(folder.join(FILE)).unwrap_or_default();
+        let contents = text.lines().filter_map(|line| {
+            let (keyspace, limit) = line.split_once(' ')?;
+            Some((KeyspaceId(keyspace.parse().ok()?), limit.parse().ok()?))
+        });
+        Self { folder: folder.to_owned(), contents: contents.collect(), last_write: None }
+    }
+
+    pub(crate) fn contents(&self) -> &BTreeMap<KeyspaceId, u64> {
+        &self.contents
+    }
+
+    /// Begins to write these contents if they are new, unless the last write is still running.
+    pub(crate) fn update(&mut self, contents: BTreeMap<KeyspaceId, u64>) {
+        if contents == self.contents || self.last_write.as_ref().is_some_and(|it| !it.is_finished())
+        {
+            return;
+        }
+        let line = |(keyspace, limit): (&KeyspaceId, &u64)| format!("{} {limit}\n", keyspace.0);
+        let (text, folder) = (String::from_iter(contents.iter().map(line)), self.folder.clone());
+        self.contents = contents;
+        self.last_write = Some(tokio::task::spawn_blocking(move || {
+            if let Err(error) = replace_file(&folder, FILE, text.as_bytes()) {
+                tracing::warn!(%error, "write of {FILE} in the data folder failed");
+            }
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn file_has_a_line_for_each_keyspace() {
+        let folder = tempfile::tempdir().unwrap();
+        let full = BTreeMap::from([(KeyspaceId(2), 1024), (KeyspaceId(7), 5)]);
+        let mut file = FullKeyspacesFile::open(folder.path());
+        file.update(full.clone());
+        file.last_write.unwrap().await.unwrap();
+        assert_eq!(std::fs::read(folder.path().join(FILE)).unwrap(), b"2 1024\n7 5\n");
+        assert_eq!(FullKeyspacesFile::open(folder.path()).contents, full);
+    }
+}
