@@ -3,15 +3,17 @@
 //! Unlike the simulator, this runs the real binary. Nodes are killed, paused and lose power; their
 //! disks hang and their clocks go wrong; a proxy cuts, delays and drops their links. A seed determines
 //! the schedule, though not the timing.
-//! Shards split and merge, and in two of three rounds a node is drained, with or without its folder.
-//! After each round of faults the cluster must recover within a generous bound. At the end the
-//! simulator's checkers verify the clients' history.
+//! Shards split and merge, and in two of four rounds a node is drained, with or without its folder.
+//! The fourth round has a flood of large values instead of faults. After each round the cluster must
+//! recover within a generous bound. At the end the simulator's checkers verify the clients' history
+//! and some of the backups that were taken meanwhile, and all replicas must be equal.
 //!
 //! `cargo x torture` runs it longer and prints the schedule. With `ATOLL_TORTURE_LIES=1` the last
 //! syncs of the log are not durable, and the test must fail.
 
 pub(crate) mod links;
 mod schedule;
+mod sizes;
 mod unsynced;
 mod workloads;
 
@@ -27,6 +29,7 @@ use tokio::time::Instant;
 use crate::harness::{Cluster, HostFaults, Load, Signal, eventually, http_get, not_checked, sized};
 use links::Links;
 use schedule::{Fault, Step};
+use sizes::Sizes;
 use unsynced::{Lost, Preload, Writes};
 use workloads::Workloads;
 
@@ -68,17 +71,20 @@ async fn torture(nodes: usize) {
     let mut rng = Rng::new(seed ^ (nodes as u64) << 32);
     let mut torture = Torture::begin(nodes, &mut rng).await;
     let length = Duration::from_secs(seconds);
-    let drains = [None, Some(Folder::Wiped), Some(Folder::Kept)];
-    for (round, drain) in (1..).zip(drains.into_iter().cycle()) {
-        let left = length.saturating_sub(begin.elapsed()).max(Duration::from_secs(4));
-        match drain {
-            None => torture.round(&mut rng.fork(), left.min(ROUND)).await,
-            Some(folder) => {
-                torture.round_with_drain(folder, &mut rng.fork(), left.min(ROUND)).await
+    let kinds =
+        [Round::Faults, Round::Drain(Folder::Wiped), Round::Drain(Folder::Kept), Round::Calm];
+    for (round, kind) in (1..).zip(kinds.into_iter().cycle()) {
+        let left = length.saturating_sub(begin.elapsed()).clamp(Duration::from_secs(4), ROUND);
+        match kind {
+            Round::Faults => torture.round(&mut rng.fork(), left).await,
+            Round::Drain(folder) => torture.round_with_drain(folder, &mut rng.fork(), left).await,
+            Round::Calm => {
+                torture.sizes.flood(left).await;
+                torture.recovers().await;
             }
         }
         // On a slow machine too, each kind of round runs.
-        if round >= drains.len() && begin.elapsed() >= length {
+        if round >= kinds.len() && begin.elapsed() >= length {
             break;
         }
     }
@@ -101,6 +107,15 @@ async fn intercept(
     cluster.set_variables(node, host.variables(node, variables.unwrap_or_default()));
 }
 
+#[derive(Clone, Copy)]
+enum Round {
+    Faults,
+    /// Faults while a node is drained.
+    Drain(Folder),
+    /// No faults, and a flood of large values.
+    Calm,
+}
+
 /// What happens to the folder of a node before it is drained.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Folder {
@@ -118,6 +133,7 @@ struct Torture {
     client: Client,
     load: Load,
     workloads: Workloads,
+    sizes: Sizes,
     /// Background requests whose results are ignored.
     asides: JoinSet<()>,
     tally: BTreeMap<&'static str, u64>,
@@ -143,6 +159,7 @@ impl Torture {
         cluster.ready().await;
         let client = cluster.client(Duration::from_secs(20)).await;
         let workloads = Workloads::start(&cluster, rng).await;
+        let sizes = Sizes::start(&cluster, &mut rng.fork()).await;
         let load = Load::start(&cluster, CLIENTS).await;
         let (asides, tally, lost) = (JoinSet::new(), BTreeMap::new(), Lost::default());
         Self {
@@ -154,6 +171,7 @@ impl Torture {
             client,
             load,
             workloads,
+            sizes,
             asides,
             tally,
             lost,
@@ -214,10 +232,14 @@ impl Torture {
             println!("{step}");
             self.carry_out(&step, rng).await;
         }
+        self.recovers().await;
+    }
+
+    async fn recovers(&mut self) {
         let before = Instant::now();
         self.cluster.ready().await;
         self.load.advances(HEALED).await;
-        self.workloads.advance().await;
+        tokio::join!(self.workloads.advance(), self.sizes.advance());
         println!("healed in {:.1} s", before.elapsed().as_secs_f64());
         self.cluster.check_sound();
     }
@@ -291,8 +313,9 @@ impl Torture {
         }
         let Lost { writes, files } = self.lost;
         println!("faults: {summary}{writes} unsynced writes lost in {files} files");
-        self.workloads.finish().await;
-        self.load.finish(&self.client).await;
+        tokio::join!(self.sizes.finish(), self.workloads.finish(), self.load.finish(&self.client));
+        let check = self.client.check_cluster().no_repair().run().await;
+        assert_eq!(check.expect("the replicas are compared").findings, []);
         self.cluster.check_sound();
     }
 }

@@ -1,13 +1,16 @@
 //! Transfers over shards, a work queue and a lock, in shards that split and merge all the time.
-//! The simulator's checkers verify them.
+//! The simulator's checkers verify them, and the backups that are taken of them.
 
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use atoll_base::{Rng, Time};
+use atoll_client::backup::{BackupError, Existing, Interrupted, Users};
 use atoll_client::{
-    Client, Failure, Happened, Keys, KeyspaceSpec, NewMessage, Protocol, ShardId, Stream,
+    Client, Code, Failure, Happened, Keys, KeyspaceSpec, NewMessage, Protocol, ShardId, Stream,
     StreamOptions,
 };
 use atoll_sim::check::bank::Bank;
@@ -27,6 +30,8 @@ const BANK: Bank = Bank { accounts: 16, total: 16_000 };
 /// Where shards split: among the accounts, and before the queue, the lock and the key it guards.
 const BOUNDARIES: [&str; 6] = ["account/2", "account/4", "account/6", "j", "l", "w"];
 const LOCK: LockName = (ShardId(0), 0);
+/// So many of the backups are restored.
+const RESTORES: usize = 4;
 const LEASE: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(120);
 
@@ -39,6 +44,7 @@ enum Role {
     Consume,
     Lock,
     Reshape,
+    Backup,
 }
 
 #[derive(Default)]
@@ -50,24 +56,39 @@ struct History {
     lock: Holding,
     splits: u64,
     merges: u64,
+    backups: Vec<Saved>,
     /// By role, if its last call failed.
-    last_failures: [Option<String>; 6],
+    last_failures: [Option<String>; 7],
+}
+
+/// A complete backup, and what the history says about its moment.
+#[derive(Clone)]
+struct Saved {
+    folder: PathBuf,
+    /// Transfers acknowledged before it began, and begun before it ended.
+    transfers: RangeInclusive<u64>,
+    /// The same for publishes.
+    messages: RangeInclusive<usize>,
 }
 
 impl History {
-    fn counts(&self) -> [(&'static str, u64); 8] {
-        let Seen { published, acknowledged, .. } = &self.queue;
-        let published = published.iter().filter(|it| matches!(it.1, Outcome::Done(_))).count();
-        let acknowledged = acknowledged.iter().filter(|it| it.2 == Outcome::Done(())).count();
+    fn published(&self) -> usize {
+        self.queue.published.iter().filter(|it| matches!(it.1, Outcome::Done(_))).count()
+    }
+
+    fn counts(&self) -> [(&'static str, u64); 9] {
+        let acknowledged =
+            self.queue.acknowledged.iter().filter(|it| it.2 == Outcome::Done(())).count();
         [
             ("transfers", self.transfers),
             ("audits", self.audits),
-            ("messages published", published as u64),
+            ("messages published", self.published() as u64),
             ("messages acknowledged", acknowledged as u64),
             ("locks held", self.lock.holds.len() as u64),
             ("guarded writes", self.lock.writes.len() as u64),
             ("splits", self.splits),
             ("merges", self.merges),
+            ("backups", self.backups.len() as u64),
         ]
     }
 }
@@ -84,11 +105,12 @@ struct Worker {
     history: Arc<Mutex<History>>,
     stop: Arc<AtomicBool>,
     began: Instant,
+    backups: PathBuf,
 }
 
 impl Workloads {
     pub(super) async fn start(cluster: &Cluster, rng: &mut Rng) -> Self {
-        use Role::{Audit, Consume, Lock, Publish, Reshape, Transfer};
+        use Role::{Audit, Backup, Consume, Lock, Publish, Reshape, Transfer};
         let client = cluster.client(Duration::from_secs(20)).await;
         for (name, protocol) in KEYSPACES {
             let spec = KeyspaceSpec { protocol, ..KeyspaceSpec::new(name) };
@@ -98,13 +120,12 @@ impl Workloads {
             let balance = BANK.total / u64::from(BANK.accounts);
             client.keyspace(keyspace).put(key, balance.to_string()).await.expect("an account");
         }
-        let worker =
-            Worker { client, history: Arc::default(), stop: Arc::default(), began: Instant::now() };
+        let (history, stop, backups) = (Arc::default(), Arc::default(), cluster.folder().into());
+        let worker = Worker { client, history, stop, began: Instant::now(), backups };
         worker.queue().create(StreamOptions::default()).await.expect("a stream");
         let mut tasks = JoinSet::new();
-        for role in
-            [Transfer, Transfer, Transfer, Audit, Publish, Consume, Consume, Lock, Lock, Reshape]
-        {
+        let users = [Transfer, Transfer, Transfer, Audit, Publish, Consume, Consume, Lock, Lock];
+        for role in users.into_iter().chain([Reshape, Backup]) {
             // Shorter than some faults, so that outcomes are unknown and operations are abandoned.
             let client = cluster.client(Duration::from_secs(5)).await;
             tasks.spawn(Worker { client, ..worker.clone() }.run(role, rng.fork()));
@@ -132,16 +153,19 @@ impl Workloads {
         worker.stop.store(true, SeqCst);
         within("the clients end", LONG, tasks.join_all()).await;
         worker.audit().await.expect("the last audit");
-        let mut messages = worker.queue().read().from(1).start();
-        while let Some(message) = messages.next().await {
-            worker.history().queue.stream.push(number(&message.expect("a message").body));
-        }
+        let messages = bodies(&worker.queue()).await;
+        worker.history().queue.stream = messages;
         eventually("every message is settled once", LONG, async || {
             worker.consume().await.map_err(|failure| failure.to_string())?;
             worker.history().queue.check().map_err(|violation| violation.to_string())
         })
         .await;
         worker.history().lock.check().unwrap_or_else(|violation| panic!("{violation}"));
+        let backups = worker.history().backups.clone();
+        for (number, saved) in backups.iter().step_by(backups.len().div_ceil(RESTORES)).enumerate()
+        {
+            worker.check_backup(saved, number).await;
+        }
         let counts = worker.history().counts().map(|(name, count)| format!("{count} {name}"));
         println!("checked: {}", counts.join(", "));
     }
@@ -161,7 +185,11 @@ impl Worker {
     }
 
     async fn run(self, role: Role, mut rng: Rng) {
-        let period = if matches!(role, Role::Audit | Role::Reshape) { 500 } else { 40 };
+        let period = match role {
+            Role::Backup => 1500,
+            Role::Audit | Role::Reshape => 500,
+            _ => 40,
+        };
         let mut ticks = tokio::time::interval(Duration::from_millis(period));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.stop.load(SeqCst) {
@@ -174,6 +202,7 @@ impl Worker {
                 Role::Consume => self.consume().await,
                 Role::Lock => self.lock().await,
                 Role::Reshape => self.reshape(&mut rng).await,
+                Role::Backup => self.back_up(&mut rng).await,
             };
             self.history().last_failures[role as usize] = ended.err().map(|it| it.to_string());
         }
@@ -204,18 +233,59 @@ impl Worker {
 
     async fn audit(&self) -> Result<(), Failure> {
         let acknowledged = self.history().transfers;
-        let names = KEYSPACES.map(|(name, _)| name);
-        let snapshot = self.client.snapshot(names).await?;
-        let mut rows = Vec::new();
-        for name in names {
-            rows.extend(snapshot.keyspace(name)?.scan(Keys::prefix("account/")).collect().await?);
-        }
-        let accounts = (0..).zip(rows).map(|(n, kv)| (KeyNumber(n), number(&kv.value), kv.version));
-        let begun = self.history().transfers_begun;
-        let audit = Audit { accounts: accounts.collect(), acknowledged, begun };
+        let accounts = self.accounts(KEYSPACES.map(|(name, _)| name)).await?;
+        let audit = Audit { accounts, acknowledged, begun: self.history().transfers_begun };
         transfers::check(&audit, BANK).unwrap_or_else(|violation| panic!("{violation}"));
         self.history().audits += 1;
         Ok(())
+    }
+
+    /// The number, balance and version of each account, at one moment.
+    async fn accounts(&self, keyspaces: [&str; 2]) -> Result<Vec<(KeyNumber, u64, u64)>, Failure> {
+        let snapshot = self.client.snapshot(keyspaces).await?;
+        let mut rows = Vec::new();
+        for name in keyspaces {
+            rows.extend(snapshot.keyspace(name)?.scan(Keys::prefix("account/")).collect().await?);
+        }
+        Ok((0..).zip(rows).map(|(n, kv)| (KeyNumber(n), number(&kv.value), kv.version)).collect())
+    }
+
+    /// Takes a backup. Three of four are incremental.
+    async fn back_up(&self, rng: &mut Rng) -> Result<(), Failure> {
+        let folder = self.backups.join(format!("backup-{}", rng.next_u64()));
+        let mut backup = self.client.backup(&folder).select(KEYSPACES[0].0).select(KEYSPACES[1].0);
+        if let Some(last) = self.history().backups.last().filter(|_| rng.chance(3, 4)) {
+            backup = backup.after(&last.folder);
+        }
+        let transfers = self.history().transfers;
+        let messages = self.history().published();
+        match backup.create(Interrupted::Restart).await {
+            Ok(_) => {}
+            Err(BackupError::Cluster(failure)) => return Err(failure),
+            Err(error) => return Err(Failure::new(Code::Internal, error.to_string())),
+        }
+        let mut history = self.history();
+        // One publish may be running.
+        let messages = messages..=history.queue.published.len() + 1;
+        let transfers = transfers..=history.transfers_begun;
+        history.backups.push(Saved { folder, transfers, messages });
+        Ok(())
+    }
+
+    /// Restores a backup beside the originals. It must show one moment at which it was running.
+    async fn check_backup(&self, saved: &Saved, number: usize) {
+        let [first, second] = KEYSPACES.map(|(name, _)| format!("{name}-{number}"));
+        let backup = self.client.backup(&saved.folder).select_as(KEYSPACES[0].0, &first);
+        let backup = backup.select_as(KEYSPACES[1].0, &second);
+        backup.restore(Existing::Refuse, Users::IntoNewCluster).await.expect("a restore");
+        let accounts = self.accounts([&first, &second]).await.expect("the restored accounts");
+        let (acknowledged, begun) = saved.transfers.clone().into_inner();
+        let checked = transfers::check(&Audit { accounts, acknowledged, begun }, BANK);
+        checked.unwrap_or_else(|violation| panic!("in a backup: {violation}"));
+        let messages = bodies(&self.client.keyspace(&first).stream("jobs")).await;
+        let count = messages.len();
+        assert!(saved.messages.contains(&count), "{count} messages, not {:?}", saved.messages);
+        assert!(self.history().queue.stream.starts_with(&messages), "a backup has other messages");
     }
 
     async fn publish(&self, value: u64) -> Result<(), Failure> {
@@ -273,6 +343,14 @@ impl Worker {
         }
         Ok(())
     }
+}
+
+async fn bodies(stream: &Stream) -> Vec<u64> {
+    let (mut messages, mut bodies) = (stream.read().from(1).start(), Vec::new());
+    while let Some(message) = messages.next().await {
+        bodies.push(number(&message.expect("a message").body));
+    }
+    bodies
 }
 
 /// The keyspace and key of an account.
