@@ -55,7 +55,11 @@ pub(super) async fn run(
         keyspaces.push(keyspace.name().to_owned());
     }
     plan.anchor().map_err(refused)?;
-    client.catalog().format().require_feature(Feature::CommitOnce).map_err(refused)?;
+    if !client.catalog().format().has(Feature::CommitOnce) {
+        // This node may have missed an upgrade, after which an earlier copy was applied.
+        let catalog = client.newest_catalog().await.map_err(refused)?;
+        catalog.format().require_feature(Feature::CommitOnce).map_err(refused)?;
+    }
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
     // With `otherwise` steps, a transaction whose compares fail is not tried again.
     let tries = plan.otherwise.is_empty().then_some(tries);

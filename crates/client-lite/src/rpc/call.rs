@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use atoll_api::refusal::Refusal;
 use atoll_api::{Command, Guard, Op, PartKey, Place, Refused, Reply};
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
+    ClusterFormat, Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
 use atoll_client_connection::ids::{CommandIdGuard, random};
 use atoll_client_connection::link::{BoxFuture, Connector, RemoteLinks};
@@ -270,6 +270,10 @@ impl Inner {
         Box::pin(async move { self.attempt_as(user, &route, body, deadline).await })
     }
 
+    fn boxed_newest_map(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { self.newest_map(deadline).await.map(drop) })
+    }
+
     async fn attempt_as(
         &self,
         user: Option<Arc<str>>,
@@ -278,17 +282,13 @@ impl Inner {
         deadline: Instant,
     ) -> Result<ResponseBody, Failure> {
         self.calls.fetch_add(1, Ordering::Relaxed);
-        let map = self.map.load();
-        if body.has_expiry() {
-            // A node of an older build would ignore the TTL.
-            map.catalog.format().require_feature(Feature::ExpiryTimes)?;
-        }
-        if let RequestBody::Command(command) = &body
-            && let description = command.op.describe()
-            && description.is_sent_encoded()
-        {
-            // A node of an older build would only report an unknown call.
-            description.check_format(map.catalog.format())?;
+        let mut map = self.map.load();
+        if check_format(&body, map.catalog.format()).is_err() {
+            // This map may be older than an upgrade, after which an earlier copy was applied.
+            drop(map);
+            self.boxed_newest_map(deadline).await?;
+            map = self.map.load();
+            check_format(&body, map.catalog.format())?;
         }
         match (&body, route.protocol) {
             (RequestBody::Leaderless(_), Protocol::Raft | Protocol::PrimaryBackup) => {
@@ -520,4 +520,16 @@ impl Inner {
             None => route.state.rotation().next(&map.catalog, descriptor, route.node),
         }
     }
+}
+
+/// Refuses a request that a node of an older build would misunderstand.
+fn check_format(body: &RequestBody, format: ClusterFormat) -> Result<(), Failure> {
+    if body.has_expiry() {
+        // It would ignore the TTL.
+        format.require_feature(Feature::ExpiryTimes)?;
+    }
+    let RequestBody::Command(command) = body else { return Ok(()) };
+    let description = command.op.describe();
+    // It would only report an unknown call.
+    if description.is_sent_encoded() { description.check_format(format) } else { Ok(()) }
 }

@@ -1,5 +1,6 @@
 //! Passes a lane's requests through [`FlowControl`](crate::flow_control::FlowControl).
 
+use atoll_api::Reply;
 use atoll_base::{Code, Failure, Role, ShardId, injected_bug};
 use atoll_cluster::{RequestBody, ResponseBody, ShardRequest};
 
@@ -70,6 +71,7 @@ impl Lane {
             Some(stored) => self.turn.answer(caller, ResponseBody::Command(stored)),
             None if is_misrouted => self.turn.refuse(caller, refusal),
             None => {
+                let refusal = Reply::Failed(refusal);
                 self.guarded(request.shard, |it, turn| it.refuse_as_leader(caller, refusal, turn));
             }
         }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, TxnId, TxnOp};
+use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, Reply, TxnId, TxnOp};
 use atoll_base::{
     Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
 };
@@ -65,7 +65,7 @@ pub(crate) enum ReadOp {
     Resolved(Option<Vec<TxnId>>),
     /// The final refusal of a command. A replaced leader must not give it, because its successor may
     /// have applied an earlier copy of the command.
-    Refusal(Box<Failure>),
+    Refusal(Box<Reply>),
 }
 
 /// What a search in the records of changes counts against the reads of a turn.
@@ -511,7 +511,7 @@ impl Reads {
             ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
                 (Ok(ResponseBody::Revision(newest)), 0)
             }
-            ReadOp::Refusal(failure) => (Err(*failure), 0),
+            ReadOp::Refusal(reply) => (Ok(ResponseBody::Command(*reply)), 0),
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
             ReadOp::Stream(query) => {
                 return timers.deliveries.on_request(caller, query, state_machine, turn);

@@ -16,7 +16,8 @@ use atoll_api::{
     stream_home,
 };
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Rng, ShardId, injected_bug,
+    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Retry, Rng, ShardId,
+    injected_bug,
 };
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
@@ -94,12 +95,12 @@ impl Replica {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, user.as_deref(), &failure, turn);
-            let has_id = matches!(request.body, RequestBody::Command(Command { id: Some(_), .. }));
-            if stored.is_none() && has_id && failure.code == Code::PreconditionFailed {
-                return self.refuse_as_leader(caller, failure, turn);
-            }
+            let needs_leader = stored.is_none() && self.may_deny_repeat(&request.body, &failure);
             let place = self.refused_step(&request.body, &failure, turn);
             let reply = stored.unwrap_or(Reply::Failed(failure).at(place));
+            if needs_leader {
+                return self.refuse_as_leader(caller, reply, turn);
+            }
             turn.answers.push(caller.answer(Ok(ResponseBody::Command(reply))));
             return;
         }
@@ -112,13 +113,22 @@ impl Replica {
     pub(crate) fn refuse_as_leader(
         &mut self,
         caller: PendingRequest,
-        refusal: Failure,
+        refusal: Reply,
         turn: &mut TurnContext,
     ) {
         match self.check_queues(turn) {
             Ok(()) => self.reads.push(caller, ReadOp::Refusal(Box::new(refusal))),
             Err(failure) => turn.refuse(caller, failure),
         }
+    }
+
+    /// Whether this is a final refusal of a command with an id, for a reason that an earlier copy may
+    /// not have met: the format that this node knows, one of its limits, or the shard's state.
+    pub(super) fn may_deny_repeat(&self, body: &RequestBody, refusal: &Failure) -> bool {
+        matches!(body, RequestBody::Command(Command { id: Some(_), .. }))
+            && matches!(refusal.code, Code::PreconditionFailed | Code::TooLarge | Code::Overloaded)
+            && refusal.retry == Retry::Never
+            && self.shard() != ShardId::SYSTEM
     }
 
     /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.

@@ -143,7 +143,7 @@ impl Replica {
     }
 
     /// The cached response to a retried command whose keys a split has since divided, or which this
-    /// node refuses for a reason that an earlier copy may not have met: a lack of space, or the format.
+    /// node refuses for a reason that an earlier copy may not have met, such as a lack of space.
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
@@ -157,7 +157,7 @@ impl Replica {
         let is_divided = refusal.code == Code::StaleEpoch && has_many_keys;
         let lacks_space =
             refusal.code == Code::DiskFull && !injected_bug!(RepeatRefusedWithoutSpace);
-        if !is_divided && !lacks_space && refusal.code != Code::PreconditionFailed {
+        if !is_divided && !lacks_space && !self.may_deny_repeat(body, refusal) {
             return None;
         }
         let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {

@@ -17,7 +17,7 @@ mod lost_engine;
 mod members;
 mod one_client;
 mod primary_backup;
-mod repeats_without_space;
+mod refused_repeats;
 mod schedules;
 mod sessions;
 mod split;

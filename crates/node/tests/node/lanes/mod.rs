@@ -85,7 +85,7 @@ pub struct Cluster {
     answers: Vec<ShardResponse>,
     next_call: u64,
     maintenance: Maintenance,
-    limits: Limits,
+    pub limits: Limits,
     bootstrap_replicas: Vec<NodeId>,
     /// The newest catalog that any node has seen.
     pub newest: Catalog,

@@ -1,8 +1,8 @@
-//! The repeat of a write that takes effect gets no final refusal, for a lack of space or for the format.
+//! The repeat of a write that takes effect gets no final refusal, for a lack of space, a limit or the format.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_api::increment::Increment;
-use atoll_api::{Command, CommandId, Reply};
+use atoll_api::{Command, CommandId, Op, PutOp, Reply};
 use atoll_base::{
     ClientId, ClusterFormat, Code, Epoch, Failure, Feature, Happened, NodeId, Sequence, ShardId,
     Time,
@@ -15,15 +15,14 @@ use crate::lanes::{Cluster, DATA, SECOND};
 
 const CALL: u64 = 1 << 40;
 
+fn first_id(client: u64) -> CommandId {
+    let (client, sequence) = (ClientId(client), Sequence(1));
+    CommandId { client, sequence, first_unacknowledged: sequence, checksum: None }
+}
+
 /// The only command of a client.
 fn increment(client: u64) -> RequestBody {
-    let id = CommandId {
-        client: ClientId(client),
-        sequence: Sequence(1),
-        first_unacknowledged: Sequence(1),
-        checksum: None,
-    };
-    RequestBody::Command(Command { id: Some(id), op: Increment::new("n", 1).into() })
+    RequestBody::Command(Command { id: Some(first_id(client)), op: Increment::new("n", 1).into() })
 }
 
 fn send_at_quota(cluster: &mut Cluster, node: NodeId, shard: ShardId, client: u64) {
@@ -157,4 +156,21 @@ fn replaced_leader_that_missed_an_upgrade_does_not_refuse_an_applied_write() {
     let repeat = cluster.call(old, DATA, increment(1));
     assert_eq!(cluster.answer(repeat).unwrap_err().code, Code::NotLeader);
     assert_counted_once(&mut cluster, DATA);
+}
+
+#[test]
+fn lowered_limit_refuses_only_a_write_that_was_not_applied() {
+    let put = |client| {
+        let op = Op::Put(PutOp { key: "k".into(), value: "ten bytes.".into(), ..PutOp::default() });
+        RequestBody::Command(Command { id: Some(first_id(client)), op })
+    };
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    cluster.ask_leader(DATA, &put(1)).unwrap();
+    cluster.limits.value_bytes_max = 5;
+    cluster.crash(NodeId(1));
+    cluster.start(NodeId(1));
+    cluster.run(3 * SECOND);
+    let repeat = cluster.ask_leader(DATA, &put(1)).unwrap();
+    assert!(matches!(repeat, ResponseBody::Command(Reply::Put { .. })), "{repeat:?}");
+    assert_eq!(cluster.ask_leader(DATA, &put(2)).unwrap_err().code, Code::TooLarge);
 }
