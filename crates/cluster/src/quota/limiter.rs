@@ -1,6 +1,7 @@
 //! The quotas as one node enforces them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_base::{Failure, KeyspaceId, NodeId, ShardId, Time};
@@ -13,6 +14,9 @@ use super::{EXEMPT_FOR, QuotaReport};
 use crate::usage::{ReplicaUsage, StoredSize};
 use crate::{CallerId, Catalog, ShardRequest};
 
+/// A keyspace with a shard that can't be measured does not stay full for longer after a restart.
+const RECALLED_FOR: Duration = Duration::from_secs(300);
+
 /// Admits or refuses the requests that arrive at one node.
 #[derive(Default, Debug)]
 pub struct Limiter {
@@ -24,8 +28,9 @@ pub struct Limiter {
     /// Likewise for byte quotas.
     exempt_from_bytes: BTreeMap<CallerId, Time>,
     nodes: usize,
-    /// The keyspaces that were full before the node started, until the catalog shows their quotas.
+    /// The keyspaces that were full before the node started, and until when that counts.
     recalled: BTreeMap<KeyspaceId, u64>,
+    recalled_until: Time,
 }
 
 /// A keyspace with a quota.
@@ -50,8 +55,8 @@ struct Shard {
 impl Limiter {
     /// The limiter of a node that had these [`Self::full_keyspaces`] when it stopped (QUOTA-4).
     #[must_use]
-    pub fn recalling(recalled: BTreeMap<KeyspaceId, u64>) -> Self {
-        Self { recalled, ..Self::default() }
+    pub fn recalling(recalled: BTreeMap<KeyspaceId, u64>, now: Time) -> Self {
+        Self { recalled, recalled_until: now.after(RECALLED_FOR), ..Self::default() }
     }
 
     /// The keyspaces that are at their byte quotas, each with its limit.
@@ -139,9 +144,9 @@ impl Limiter {
                 limited.bytes = quota.bytes.map(|limit| ByteLimit::new(limit, earlier, now));
             }
             if let Some(bytes) = &mut limited.bytes
-                && self.recalled.get(&id) == Some(&bytes.limit)
+                && let Some(recalled) = self.recalled.remove(&id)
             {
-                bytes.recalled_bytes = self.recalled.remove(&id).unwrap_or_default();
+                bytes.recall(recalled, self.recalled_until, now);
             }
             let kept = limited.rate.take().filter(|it| Some(it.limit) == quota.rate);
             limited.rate = kept.or_else(|| Some(RateLimit::new(quota.rate?, self.nodes, now)));

@@ -17,7 +17,8 @@
 //!   resolves a transaction, and the rate does not refuse the commit of prepared parts.
 //! - **QUOTA-4** A shard that is not measured keeps its last size. While one has none, as during a
 //!   split, its keyspace has at least the last complete sum. A node that restarts has no sum, so
-//!   a keyspace that it knew to be full stays so until all its shards are measured.
+//!   a keyspace that it knew to be full stays so until all its shards are measured, for at most five
+//!   minutes.
 //! - **QUOTA-5** A quota compacts no history while the keyspace is full without it, and for an hour
 //!   it spares the history that it has found. So a mistyped quota can be corrected without loss.
 

@@ -26,8 +26,8 @@ pub(super) struct ByteLimit {
     size: StoredSize,
     /// The live bytes of the last sum in which no shard was missing.
     complete_bytes: Option<u64>,
-    /// Stands in for that sum after a restart: the limit that the keyspace had reached before.
-    pub(super) recalled_bytes: u64,
+    /// Stands in for that sum after a restart: the limit that the keyspace had reached, and until when.
+    recalled: Option<(u64, Time)>,
     grace_until: Option<Time>,
     /// The total bytes that the limit has found when it was set.
     found_bytes: u64,
@@ -66,6 +66,12 @@ impl ByteLimit {
 
     pub(super) fn on_time(&mut self, now: Time) {
         self.grace_until.take_if(|until| *until <= now);
+        self.recalled.take_if(|(_, until)| *until <= now);
+    }
+
+    /// Assumes at least `bytes` until all shards are measured, or else `until`.
+    pub(super) fn recall(&mut self, bytes: u64, until: Time, now: Time) {
+        self.recalled = (now < until).then_some((bytes, until));
     }
 
     /// Takes the sizes of all shards; `None` for one that was never measured (QUOTA-4).
@@ -97,7 +103,8 @@ impl ByteLimit {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.size.quota_bytes().max(self.complete_bytes.unwrap_or(self.recalled_bytes))
+        let least = self.complete_bytes.or(self.recalled.map(|(bytes, _)| bytes));
+        self.size.quota_bytes().max(least.unwrap_or(0))
     }
 
     pub(super) fn is_full(&self) -> bool {

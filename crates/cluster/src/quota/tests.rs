@@ -290,8 +290,8 @@ fn full_keyspace_stays_full_after_a_restart_until_it_is_measured() {
     let admits_put = |limiter: &mut Limiter| admit(limiter, put(), Time::ZERO).is_ok();
     let mut before = limiter(&catalog(Some(100), None, &[]));
     before.on_reports(&sizes(&[(2, Some(120))]), &[]);
-    for (limit, is_full) in [(100, true), (90, false)] {
-        let mut restarted = Limiter::recalling(before.full_keyspaces());
+    for (limit, is_full) in [(100, true), (90, true), (200, false)] {
+        let mut restarted = Limiter::recalling(before.full_keyspaces(), Time::ZERO);
         // The catalog that a node has stored may be older than the quota.
         restarted.on_catalog(&catalog(None, Some(1000), &[]), Time::ZERO);
         restarted.on_catalog(&catalog(Some(limit), None, &[]), Time::ZERO);
@@ -300,4 +300,8 @@ fn full_keyspace_stays_full_after_a_restart_until_it_is_measured() {
         restarted.on_reports(&sizes(&[(2, Some(10))]), &[]);
         assert!(admits_put(&mut restarted) && restarted.full_keyspaces().is_empty());
     }
+    let mut unmeasured = Limiter::recalling(before.full_keyspaces(), Time::ZERO);
+    unmeasured.on_catalog(&catalog(Some(100), None, &[]), Time::ZERO);
+    unmeasured.report(&[], Time::from_millis(300_000));
+    assert!(admits_put(&mut unmeasured));
 }

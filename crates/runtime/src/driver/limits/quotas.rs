@@ -108,7 +108,7 @@ impl NodeContext {
 /// Keeps the limiter current, until it is aborted. It sends nothing while there is no quota.
 pub async fn follow_quotas(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
     let mut file = FullKeyspacesFile::open(&config.data);
-    *lock(&ctx.quotas.limiter) = Limiter::recalling(file.contents().clone());
+    *lock(&ctx.quotas.limiter) = Limiter::recalling(file.contents().clone(), ctx.now());
     let (mut changes, mut caller) = (ctx.catalog.readiness(), LocalCaller::new(ctx.clone()));
     let (mut known, mut next_round, mut next_compaction) =
         (Revision::ZERO, Instant::now(), Instant::now());
