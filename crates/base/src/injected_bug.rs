@@ -303,6 +303,9 @@ bugs! {
     /// A counter forgets a sum of zero, so a delete misses additions that another one has seen in part.
     CounterDeletedTwice,
 
+    /// A keyspace is replaced without the quota that it has got since the plan was made.
+    ReplacementMissesNewQuota,
+
     /// A leader switches its shard to the newest rules before the cluster is upgraded.
     RulesBeforeUpgrade,
 

@@ -1,12 +1,14 @@
 //! Creating and dropping keyspaces.
 
 use atoll_api::{KeyEnd, TxnOp, TxnStep};
-use atoll_base::{Code, Epoch, Failure, Feature, Incarnation, KeyspaceId, NodeId, Role, ShardId};
+use atoll_base::{
+    Code, Epoch, Failure, Feature, Incarnation, KeyspaceId, NodeId, Role, ShardId, injected_bug,
+};
 use bytes::Bytes;
 
 use super::shards::{check_room, check_room_in, count_shards, is_temporary};
 use super::spec::{KeyspaceSpec, validate_name};
-use super::txn::{change, compare};
+use super::txn::{change, compare, no_newer_in};
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::partitions::Partitions;
@@ -245,6 +247,12 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             txn.compares.extend(ids.filter_map(|id| super::txn::unchanged_policy(catalog, id)));
             drop_data(catalog, replaced.record.id, &mut txn);
         }
+    }
+    // A replaced keyspace may get its first quota meanwhile. One compare serves all keyspaces,
+    // because a restore can fill the transaction.
+    let replaces = names.iter().any(|(_, to)| catalog.keyspace(to).is_some());
+    if replaces && !injected_bug!(ReplacementMissesNewQuota) {
+        txn.compares.push(no_newer_in(catalog, &catalog.balance().quotas));
     }
     let is_published = |name: &str| is_temporary(name) && names.iter().any(|it| it.0 == name);
     let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();

@@ -7,7 +7,7 @@
 use atoll_api::TxnOp;
 use atoll_base::KeyspaceId;
 
-use super::{KeyspaceSpec, can_split, quota, set};
+use super::{KeyspaceSpec, can_split, set};
 use crate::catalog::balance::{BalanceRecords, KeyspacePolicy};
 use crate::catalog::quota::Quota;
 use crate::catalog::region::RegionPolicy;
@@ -150,7 +150,8 @@ pub(super) fn pass_on(catalog: &Catalog, name: &str, new: &mut KeyspaceRecord, t
     }
     let Settings { splits, quota, .. } = Settings::of(catalog, name);
     if let Some(quota) = quota {
-        quota::write(catalog, new.id, quota, txn);
+        // An equal quota is written too, since it may be removed meanwhile.
+        set(txn, &catalog.balance().quotas, new.id.0.into(), Some(&quota));
     }
     if let Some(splits) = splits.filter(|_| can_split(name, new.protocol)) {
         set(txn, &catalog.balance().keyspaces, new.id.0.into(), Some(&splits));

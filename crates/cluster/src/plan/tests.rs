@@ -447,3 +447,21 @@ fn a_replacement_keeps_members_that_were_added() {
         assert_eq!(Settings::of(&catalog, "grown").replicas, Some(kept));
     }
 }
+
+#[test]
+fn replacement_is_planned_again_after_a_change_of_a_quota() {
+    // The rates of `old` and `new` at first, and the change that overtakes the replacement.
+    for (first, name, rate) in [(None, "old", Some(5)), (Some(5), "new", None)] {
+        let (mut catalog, mut present) = cluster(3);
+        for name in ["old", "new"] {
+            let txn = create_keyspace(&catalog, &KeyspaceSpec::new(name)).unwrap().txn;
+            assert!(carry_out(&mut catalog, &txn, &mut present));
+            let txn = quota::update(&catalog, name, |it| it.rate = first).unwrap();
+            assert!(txn.is_none_or(|txn| carry_out(&mut catalog, &txn, &mut present)));
+        }
+        let replacement = rename_keyspaces(&catalog, &[("new".into(), "old".into())]).unwrap();
+        let txn = quota::update(&catalog, name, |it| it.rate = rate).unwrap().unwrap();
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+        assert!(!carry_out(&mut catalog, &replacement, &mut present), "{name}");
+    }
+}

@@ -65,6 +65,16 @@ pub(super) fn compare(key: Bytes, revision: Option<Revision>) -> Compare {
     Compare { key, end: KeyEnd::Single, target, relation: Relation::Equal }
 }
 
+/// Holds while no record of the table has been added or changed since this catalog.
+pub(super) fn no_newer_in<T: Kind>(catalog: &Catalog, table: &Table<T>) -> Compare {
+    Compare {
+        key: table.key(0),
+        end: KeyEnd::Until(table.key(u64::MAX)),
+        target: CompareTarget::Mod(catalog.revision().next()),
+        relation: Relation::Less,
+    }
+}
+
 /// Holds while the keyspace has the policy that a plan was made for, so that a concurrent change
 /// makes its caller plan again. Without regions there is no policy to compare.
 pub(super) fn unchanged_policy(catalog: &Catalog, keyspace: KeyspaceId) -> Option<Compare> {
