@@ -305,6 +305,8 @@ bugs! {
 
     /// A keyspace is replaced without the quota that it has got since the plan was made.
     ReplacementMissesNewQuota,
+    /// A dropped keyspace keeps the subjects that its streams have got since the plan was made.
+    DropMissesNewSubjects,
 
     /// A leader switches its shard to the newest rules before the cluster is upgraded.
     RulesBeforeUpgrade,

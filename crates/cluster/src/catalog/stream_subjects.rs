@@ -209,13 +209,13 @@ impl StreamSubjects {
                 let text = format!("subjects {both} already feed another stream");
                 Err(Failure::new(Code::AlreadyExists, text))
             }
-            None => Ok(Compare {
-                key: Bytes::from_static(PREFIX),
-                end: KeyEnd::of_prefix(PREFIX),
-                target: CompareTarget::Mod(revision.next()),
-                relation: Relation::Less,
-            }),
+            None => Ok(no_newer_below(Bytes::from_static(PREFIX), revision)),
         }
+    }
+
+    /// The compare that holds while no stream of a keyspace has got subjects since `revision`.
+    pub(crate) fn no_newer_in(keyspace: &str, revision: Revision) -> Compare {
+        no_newer_below(record_key(keyspace, b""), revision)
     }
 
     /// The step that deletes the records of a keyspace, if it has any.
@@ -256,6 +256,11 @@ impl StreamSubjects {
         patterns.iter().for_each(|it| _ = self.by_pattern.remove(&(it.clone(), shared.clone())));
         self.total -= Self::weight(patterns.iter());
     }
+}
+
+fn no_newer_below(prefix: Bytes, revision: Revision) -> Compare {
+    let (end, target) = (KeyEnd::of_prefix(&prefix), CompareTarget::Mod(revision.next()));
+    Compare { key: prefix, end, target, relation: Relation::Less }
 }
 
 fn check_count(patterns: &[Pattern]) -> Result<(), Failure> {

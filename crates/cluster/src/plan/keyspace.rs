@@ -14,7 +14,9 @@ use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::partitions::Partitions;
 use crate::catalog::quota::Quota;
 use crate::catalog::region::{RegionPolicy, list};
-use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
+use crate::catalog::{
+    At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord, StreamSubjects,
+};
 use crate::descriptor::{Descriptor, ReplicaMember};
 use crate::placement::{self, Rules, regional};
 
@@ -170,6 +172,9 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
         otherwise: Vec::new(),
     };
     txn.then.extend(catalog.stream_subjects().plan_drop(name));
+    if !injected_bug!(DropMissesNewSubjects) {
+        txn.compares.push(StreamSubjects::no_newer_in(name, catalog.revision()));
+    }
     drop_data(catalog, keyspace.record.id, &mut txn);
     Ok(txn)
 }

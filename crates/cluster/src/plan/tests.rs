@@ -11,6 +11,7 @@ use super::test_catalog::{carry_out, cluster, nodes};
 use super::*;
 use crate::catalog::{Catalog, NodeRecord, Record};
 use crate::placement;
+use crate::subjects::Pattern;
 
 #[test]
 fn a_cluster_begins_with_two_keyspaces() {
@@ -464,4 +465,17 @@ fn replacement_is_planned_again_after_a_change_of_a_quota() {
         assert!(carry_out(&mut catalog, &txn, &mut present));
         assert!(!carry_out(&mut catalog, &replacement, &mut present), "{name}");
     }
+}
+
+#[test]
+fn drop_is_planned_again_after_a_stream_has_got_subjects() {
+    let (mut catalog, mut present) = cluster(3);
+    let txn = create_keyspace(&catalog, &KeyspaceSpec::new("a")).unwrap().txn;
+    assert!(carry_out(&mut catalog, &txn, &mut present));
+    let drop = drop_keyspace(&catalog, "a").unwrap();
+    let (name, patterns) = (("a".into(), "s".into()), [Pattern::new("x").unwrap()]);
+    let step = catalog.stream_subjects().plan(&name, &patterns, catalog.format()).unwrap();
+    let txn = TxnOp { then: Vec::from_iter(step), ..TxnOp::default() };
+    assert!(carry_out(&mut catalog, &txn, &mut present));
+    assert!(!carry_out(&mut catalog, &drop, &mut present));
 }
