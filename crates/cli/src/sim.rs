@@ -80,6 +80,7 @@ pub struct SimArgs {
 enum Component {
     Leaderless,
     Cache,
+    Catalog,
     Jobs,
     Subjects,
     Transactions,
@@ -91,6 +92,7 @@ impl Component {
             let violation = match self {
                 Self::Leaderless => atoll_sim::leaderless::run_leaderless(*seed, None).err(),
                 Self::Cache => atoll_sim::cache::run_cache(*seed, None).err(),
+                Self::Catalog => atoll_sim::catalog::run_catalog(*seed, None).err(),
                 Self::Jobs => atoll_sim::jobs::run_job(*seed, None).err(),
                 Self::Subjects => atoll_sim::subjects::run_subjects(*seed, None).err(),
                 Self::Transactions => atoll_sim::transactions::run_transactions(*seed, None).err(),

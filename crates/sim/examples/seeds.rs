@@ -8,7 +8,7 @@
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::check::Violation;
 use atoll_sim::{Extra, FaultKind, Options, Outcome, Script, ShellBug, run};
-use atoll_sim::{cache, jobs, subjects, transactions};
+use atoll_sim::{cache, catalog, jobs, subjects, transactions};
 
 /// The server's allocator.
 #[global_allocator]
@@ -93,13 +93,14 @@ fn main() {
     std::process::exit(i32::from(failed > 0));
 }
 
-/// Runs one of the models, which take only the seed from the options.
+/// Runs one of the models, which take at most the seed and the injected bug from the options.
 fn model(name: &str) -> fn(&Options) -> Outcome {
     fn outcome(options: &Options, violation: Option<Violation>) -> Outcome {
         Outcome { seed: options.seed, violation, ..Outcome::default() }
     }
     match name {
         "cache" => |it| outcome(it, cache::run_cache(it.seed, None).err()),
+        "catalog" => |it| outcome(it, catalog::run_catalog(it.seed, it.injected_bug).err()),
         "jobs" => |it| outcome(it, jobs::run_job(it.seed, None).err()),
         "subjects" => |it| outcome(it, subjects::run_subjects(it.seed, None).err()),
         "transactions" => |it| outcome(it, transactions::run_transactions(it.seed, None).err()),

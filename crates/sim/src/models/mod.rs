@@ -2,7 +2,9 @@
 //! own events and faults.
 
 pub mod cache;
+pub mod catalog;
 pub mod jobs;
+mod keys;
 mod shard;
 pub mod subjects;
 pub mod transactions;

@@ -1,5 +1,6 @@
 //! Simulations of whole clusters: scripts, fixed seeds and injected bugs.
 
+mod catalog;
 mod catch_up;
 mod exemptions;
 mod injected_bugs;
