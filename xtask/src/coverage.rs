@@ -20,7 +20,7 @@ use report::Report;
 /// For each file, how many of its lines the runs have missed.
 const RECORD: &str = "crates/sim/coverage.txt";
 const SCRIPTS: &str = "crates/sim/testscripts";
-const MODELS: [&str; 5] = ["cache", "catalog", "jobs", "subjects", "transactions"];
+const MODELS: [&str; 6] = ["cache", "catalog", "jobs", "quotas", "subjects", "transactions"];
 /// The number of whole clusters in a batch. A smaller batch is not compared with the record.
 const SEEDS: u64 = 400;
 const SEEDS_PER_PROCESS: u64 = 10;

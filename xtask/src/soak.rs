@@ -57,8 +57,8 @@ const SEARCHES: &[(&str, Search, u32)] = &[
 ];
 
 /// The values of `atoll sim --only`.
-const COMPONENTS: [&str; 6] =
-    ["leaderless", "cache", "catalog", "jobs", "subjects", "transactions"];
+const COMPONENTS: [&str; 7] =
+    ["leaderless", "cache", "catalog", "jobs", "quotas", "subjects", "transactions"];
 /// Seeds of one `atoll sim` process. The soak looks at the clock between two processes.
 const SEEDS_PER_PROCESS: u64 = 20;
 const MINUTES_MAX: u64 = 7 * 24 * 60;

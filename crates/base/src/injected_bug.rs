@@ -307,6 +307,12 @@ bugs! {
     ReplacementMissesNewQuota,
     /// A dropped keyspace keeps the subjects that its streams have got since the plan was made.
     DropMissesNewSubjects,
+    /// The permissions for the second branch of a transaction are not checked.
+    SecondBranchUnchecked,
+    /// A permission on some of its subjects suffices for a member of a queue group.
+    QueueMemberPartlyAllowed,
+    /// A node takes the whole rate of a quota, whatever the other nodes use.
+    DemandOfOthersIgnored,
 
     /// A leader switches its shard to the newest rules before the cluster is upgraded.
     RulesBeforeUpgrade,

@@ -17,7 +17,7 @@
 //! [`check`] has one file per property. [`shell_bug`] lists bugs that can be injected to test the
 //! checkers.
 //!
-//! The [`models`] run without lanes: publish-subscribe, the near cache, the catalog, jobs,
+//! The [`models`] run without lanes: publish-subscribe, the near cache, the catalog, jobs, quotas,
 //! and all forms of cross-shard transactions.
 //!
 //! Reading order: [`mod@run`], `world`, `world::node`, `client`, [`check`].
@@ -60,7 +60,7 @@ mod world;
 pub use atoll_raft_steps as raft_steps;
 pub use extra::Extra;
 pub use faults::FaultKind;
-pub use models::{cache, catalog, jobs, subjects, transactions};
+pub use models::{cache, catalog, jobs, quotas, subjects, transactions};
 pub use options::Options;
 pub use run::{Outcome, draw, run};
 pub use script::Script;

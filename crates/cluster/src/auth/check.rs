@@ -6,7 +6,7 @@ use atoll_api::{
     Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, StepTarget, Target, TxnOp, TxnStep,
     stream_home,
 };
-use atoll_base::Failure;
+use atoll_base::{Failure, injected_bug};
 use bytes::Bytes;
 
 use super::rights::is_internal;
@@ -202,7 +202,8 @@ impl Check<'_> {
 
     fn txn_keys(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
-        txn.own_steps().map(TxnStep::describe).try_for_each(|step| {
+        let count = if injected_bug!(SecondBranchUnchecked) { txn.then.len() } else { usize::MAX };
+        txn.own_steps().take(count).map(TxnStep::describe).try_for_each(|step| {
             let change = if step.needs_read { Action::ReadWrite } else { Action::Write };
             match step.target {
                 StepTarget::Set(key) => self.key(change, key),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use atoll_api::KeyEnd;
 use atoll_api::pull_op::filters_overlap;
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, injected_bug};
 use bytes::Bytes;
 
 use super::{
@@ -211,8 +211,8 @@ impl ProtectedSubjects {
         // These cases need no visit of every pattern that a wildcard spans. Only a pattern that
         // covers a plain subscription can refuse it.
         let suffices = |granted: &Pattern| match queue {
-            Some(_) => granted.covers(pattern),
-            None => granted.intersection(pattern).is_some(),
+            Some(_) if !injected_bug!(QueueMemberPartlyAllowed) => granted.covers(pattern),
+            _ => granted.intersection(pattern).is_some(),
         };
         if rights.level() > Level::User
             || rights.subjects(Action::Read).any(suffices)

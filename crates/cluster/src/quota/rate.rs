@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Time};
+use atoll_base::{NodeId, Time, injected_bug};
 
 /// Tokens are counted in billionths, so that a rate times nanoseconds is exact.
 const TOKEN: i128 = 1_000_000_000;
@@ -105,7 +105,7 @@ impl RateLimit {
             let demand = self.demands.entry(*node).or_default();
             *demand = self.limit.min(*rate).max(*demand);
         }
-        self.demands.retain(|_, demand| *demand > 0);
+        self.demands.retain(|_, demand| *demand > 0 && !injected_bug!(DemandOfOthersIgnored));
         let mut demands: Vec<_> = self.demands.values().copied().map(tokens).collect();
         demands.sort_unstable();
         let (mut left, mut takers) = (tokens(self.limit), demands.len() as i128 + 1);

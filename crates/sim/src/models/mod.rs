@@ -5,6 +5,8 @@ pub mod cache;
 pub mod catalog;
 pub mod jobs;
 mod keys;
+pub mod quotas;
+mod requests;
 mod shard;
 pub mod subjects;
 pub mod transactions;

@@ -1,4 +1,4 @@
-//! The model of the catalog: seeds pass, and the checker catches injected bugs.
+//! The model of the catalog: seeds pass, and the checkers catch injected bugs.
 
 use atoll_sim::catalog::run_catalog;
 
@@ -13,11 +13,17 @@ fn concurrent_changes_of_the_catalog_take_effect_in_order() {
 /// With `--features injected-bugs`.
 #[cfg(feature = "injected-bugs")]
 #[test]
-fn checker_catches_injected_bugs() {
+fn checkers_catch_injected_bugs() {
     use atoll_base::injected_bug::InjectedBug;
 
-    for bug in [InjectedBug::ReplacementMissesNewQuota, InjectedBug::DropMissesNewSubjects] {
+    for (bug, checker) in [
+        (InjectedBug::ReplacementMissesNewQuota, "catalog"),
+        (InjectedBug::DropMissesNewSubjects, "catalog"),
+        (InjectedBug::SecondBranchUnchecked, "permissions"),
+        (InjectedBug::QueueMemberPartlyAllowed, "permissions"),
+    ] {
         let catch = |seed| run_catalog(seed, Some(bug)).err();
-        crate::pinned::search(&format!("{bug:?}"), 300, catch);
+        let (_, violation) = crate::pinned::search(&format!("{bug:?}"), 300, catch);
+        assert_eq!(violation.checker, checker, "{bug:?}: {violation}");
     }
 }

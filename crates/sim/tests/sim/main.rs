@@ -7,6 +7,7 @@ mod injected_bugs;
 mod leaderless;
 mod past_bugs;
 mod pinned;
+mod quotas;
 mod rare_seeds;
 mod scripts;
 mod seeds;

@@ -5,9 +5,10 @@
 //! The leader's checks and the state machine are the product's too.
 //!
 //! Each transaction that commits must do to the catalog what its change does to the `reference` at
-//! that moment.
+//! that moment. After each step, the decisions about a random user are checked (`permissions`).
 
 mod change;
+mod permissions;
 mod reference;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
 
 use self::change::{Change, SECRET};
+use self::permissions::Caller;
 use self::reference::{Reference, agree};
 use super::keys::pick;
 use super::shard::Shard;
@@ -30,7 +32,7 @@ use crate::check::Violation;
 use crate::{Options, knobs};
 
 const STEPS: usize = 800;
-const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// Runs a seed, with an injected bug if the build has them. Returns the number of commits.
 ///
@@ -40,10 +42,24 @@ pub fn run_catalog(seed: u64, injected_bug: Option<InjectedBug>) -> Result<usize
     inject(injected_bug);
     knobs::shrink(&Options::new(seed));
     let (mut rng, mut world) = (Rng::new(seed), World::new());
-    let result = (0..STEPS).try_for_each(|_| world.step(&mut rng));
+    let mut requests = Rng::new(!seed);
+    let result = (0..STEPS).try_for_each(|_| {
+        world.step(&mut rng).map_err(|what| Violation::new("catalog", what))?;
+        world.check_user(&mut requests).map_err(|what| Violation::new("permissions", what))
+    });
     knobs::reset();
     inject(None);
-    result.map(|()| world.history.len()).map_err(|what| Violation::new("catalog", what))
+    result.map(|()| world.history.len())
+}
+
+/// The catalog of a new cluster after one more transaction.
+pub(super) fn new_catalog_with(
+    plan: impl FnOnce(&Catalog) -> Result<Option<TxnOp>, Failure>,
+) -> Catalog {
+    let mut world = World::new();
+    let txn = plan(&world.catalog).ok().flatten().expect("the change has a plan");
+    assert_eq!(world.commit(&txn), Ok(true), "the change commits");
+    world.catalog
 }
 
 /// A planned transaction on its way to the leader.
@@ -215,6 +231,19 @@ impl World {
         agree(&Reference::of(&self.catalog), &reference, || "the node's view".into())?;
         self.history.push((view, reference));
         Ok(())
+    }
+
+    fn check_user(&self, rng: &mut Rng) -> Result<(), String> {
+        let (_, reference) = &self.history[self.history.len() - 1];
+        let users = Vec::from_iter(reference.users.values());
+        let Some(user) = rng.pick(&users) else { return Ok(()) };
+        let caller = Caller::new(&self.catalog, reference, user);
+        (0..4)
+            .try_for_each(|_| caller.check_request(rng))
+            .and_then(|()| caller.check_catalog())
+            .and_then(|()| caller.check_stream_subjects(rng))
+            .and_then(|()| caller.check_subjects(rng))
+            .map_err(|what| format!("{what}, for {user:?} in {reference:?}"))
     }
 }
 
