@@ -327,6 +327,7 @@ impl World {
     fn lose_engine(&mut self, node: NodeId) {
         let it = &mut self.nodes[index(node)];
         let copy = RecordsCopy::of(it.engine.view().as_ref()).expect("its records are intact");
+        let copy = RecordsCopy::decode(&copy.encode().into()).expect("the copy is intact");
         it.lost_engine = Some(std::mem::take(&mut it.engine));
         let restored = it.engine.write(copy.restore()).and_then(|()| it.engine.persist());
         restored.expect("a new engine has no faults");
