@@ -333,6 +333,12 @@ bugs! {
     QuorumWriteUnconfirmed,
     /// The repeat of an applied write gets a final refusal at a full quota or disk.
     RepeatRefusedWithoutSpace,
+    /// Of two replicas of one term, a backup from data folders takes the one that it has read first.
+    RescueKeepsFirstReplica,
+    /// A restore takes the oldest unacknowledged message of a consumer for acknowledged.
+    RestoreSkipsOpenMessage,
+    /// The search for the names of a lease leaves out its locks.
+    LeaseLocksNotSearched,
     /// A transaction with stream steps in one shard does not ask the shard of its guard's lock.
     StreamStepUnguarded,
     /// A late acknowledgement settles a newer message that has the same offset.

@@ -68,6 +68,8 @@ extras! {
     FullQuotas = "full-quotas", 20;
     /// A follower restarts without a log write that it has acknowledged.
     LostWrites = "lost-writes", 20;
+    /// Copies of the nodes' disks are read offline, backed up and restored.
+    Backups = "backups", 50;
     /// Nodes fail for seconds, one after the other.
     Outages = "outages", 20;
 }

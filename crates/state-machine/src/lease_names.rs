@@ -4,7 +4,7 @@
 use std::ops::Bound;
 
 use atoll_api::{KeyRange, stream_home};
-use atoll_base::{Failure, LeaseId};
+use atoll_base::{Failure, LeaseId, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
@@ -34,6 +34,7 @@ impl StateMachine {
         };
         let key = first_outside(ranges, first_key)?;
         let lock = first_outside(ranges, |from| Ok(self.locks.first_of_session(id, from)))?;
+        let lock = lock.filter(|_| !injected_bug!(LeaseLocksNotSearched));
         let mut streams = self.streams.of_lease(id).map(stream_home);
         let stream = streams.find(|name| !ranges.iter().any(|range| range.contains(name)));
         Ok(key.or(lock).or(stream))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{BatchWriter, Command, Decision, IntentOp, KeyRange, Op};
-use atoll_base::{Entry, EntryKind, KeyspaceId};
+use atoll_base::{Entry, EntryKind, KeyspaceId, injected_bug};
 use atoll_cluster::Catalog;
 use atoll_state_machine::StateMachine;
 use bytes::Bytes;
@@ -22,7 +22,9 @@ impl OfflineCluster {
             return;
         };
         let last = |it: &Stored<StateMachine>| (it.state.applied_term(), it.state.applied());
-        let (mut newer, older) = if last(&new) > last(&old) { (new, old) } else { (old, new) };
+        let is_newer = last(&new) > last(&old)
+            && !(injected_bug!(RescueKeepsFirstReplica) && last(&new).0 == last(&old).0);
+        let (mut newer, older) = if is_newer { (new, old) } else { (old, new) };
         if let Err(error) = newer.state.state_hash(&*newer.engine)
             && older.state.state_hash(&*older.engine).is_ok()
         {

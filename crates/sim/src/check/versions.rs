@@ -7,16 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use atoll_api::{KeyEnd, Version, VersionId, Write};
+use atoll_api::{KeyEnd, ListPage, ListQuery, RangeQuery, Version, VersionId, Write};
 use atoll_base::{ReplicaId, Timestamp, VersionVector};
 use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::versions::{DeletedCollections, read_writes};
+use atoll_state_machine::{MachineError, VersionStore};
+use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::pages::Pages;
+use super::restores::{Checked, same};
 use super::{Violation, require};
 
 struct Recorded {
@@ -174,6 +177,27 @@ impl Versions {
         })
     }
 
+    /// Compares all rows of a store with the updates that it has.
+    pub(crate) fn check_rows(&self, store: &VersionStore, engine: &dyn Engine) -> Checked {
+        let (all, view) = (|| self.writes_in(&store.state().has), engine.view());
+        let puts = all().filter(|it| matches!(it.2, Write::Put { .. }));
+        let mut winners = Vec::new();
+        for key in puts.map(|it| it.2.key()).collect::<BTreeSet<_>>() {
+            let winner = versions_of(key, all()).into_iter().next();
+            winners.extend(winner.map(|it| (key.clone(), it.value)));
+        }
+        let (mut values, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(start) = next {
+            let query = RangeQuery::new(start, KeyEnd::ToEnd);
+            let (page, _) = store.range(&*view, &query, Timestamp(0), &mut 0)?;
+            values.extend(page.kvs.into_iter().map(|it| (it.key, it.value)));
+            next = page.more;
+        }
+        same("leaderless values", &winners, &values)?;
+        same("counters", &counters(all()), &list(|query| store.counters(&*view, query))?)?;
+        same("elements", &elements(all()), &list(|query| store.elements(&*view, query))?)
+    }
+
     /// Checks that the updates in `has` delete all versions that expired before `time`.
     ///
     /// # Errors
@@ -292,6 +316,19 @@ impl Versions {
         self.ttl_ends.extend(expired.into_iter().map(|version| (version.value, None)));
         require(is_equal, "replay", || format!("LEADERLESS-5: {op:?} returned {response:?}"))
     }
+}
+
+/// The items of all pages.
+fn list<T>(
+    read: impl Fn(&ListQuery) -> Result<ListPage<T>, MachineError>,
+) -> Checked<Vec<(Bytes, T)>> {
+    let (mut items, mut next) = (Vec::new(), Some(Bytes::new()));
+    while let Some(cursor) = next {
+        let page = read(&ListQuery { start: Bytes::new(), end: KeyEnd::ToEnd, cursor })?;
+        items.extend(page.items);
+        next = page.next;
+    }
+    Ok(items)
 }
 
 /// Whether the write is to remove all that a read would have returned.

@@ -33,7 +33,7 @@ const WIDTH: usize = GROUPS_MAX;
 /// Accounts in each group.
 const ACCOUNTS: u32 = 2;
 /// Money of one account at the start.
-const START_AMOUNT: u64 = 100;
+pub(crate) const START_AMOUNT: u64 = 100;
 /// The timeout of one call.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// The same while shards split and merge: a merged shard never responds.

@@ -37,6 +37,7 @@ mod notable;
 pub(crate) mod observer;
 mod phases;
 mod replica_checks;
+mod rescues;
 mod sampling;
 
 use std::collections::BTreeMap;
@@ -55,6 +56,7 @@ use crate::client::ClientContext;
 use crate::client::record::Record;
 use crate::clock::NodeClock;
 use crate::errors;
+use crate::extra::Extra;
 use crate::fabric::{Event, Fabric, Life, Packet, lane_of_alarm};
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::history::{Call, OperationNumber};
@@ -71,6 +73,7 @@ use half_failures::Lasting;
 use inject::Wait;
 use node::SimNode;
 use observer::Observer;
+use rescues::Rescues;
 
 /// The interval between inspections of all nodes.
 const INSPECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -133,6 +136,7 @@ pub(crate) struct World {
     lasting: Option<Lasting>,
     /// The times after which a log write is lost, the first one last.
     lost_write_times: Vec<Time>,
+    rescues: Rescues,
     service: Service,
     /// The last liveness probe of each shard.
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
@@ -178,6 +182,7 @@ impl World {
         let shell = Shell::new(shape, mix, settings, options.shell_bug, rng.fork());
         let agents = Agents::new(&shell, options, &mut rng);
         let mut world = Self::of(fabric, nodes, (shell, agents), schedule, rng);
+        world.rescues.rng = options.rng_for(Extra::Backups);
         world.populate();
         world
     }
@@ -209,6 +214,7 @@ impl World {
             last_active: None,
             lasting: None,
             lost_write_times: Vec::new(),
+            rescues: Rescues::default(),
             service: Service::default(),
             probes: BTreeMap::new(),
             phase: Phase::Safety,
@@ -330,6 +336,7 @@ impl World {
         if std::mem::take(&mut it.must_rebuild) {
             self.rebuild_engine(node);
         }
+        self.compare_rescued(node);
         for (found, user) in std::mem::take(&mut self.shell.unsettled) {
             let (agents, mut ctx) = self.ctx();
             agents.recover(found, user, &mut ctx);

@@ -107,6 +107,7 @@ impl World {
         self.check_expectations()?;
         self.follow_leaderless_expiry();
         self.check_times()?;
+        self.rescue()?;
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
             Phase::Degraded if self.has_served_throughout()? => {

@@ -65,3 +65,18 @@ fn long_delete_that_removes_a_concurrent_put_is_caught() {
     let checkers = ["replay", "convergence"];
     is_caught_by(Extra::LongDeletes, InjectedBug::DeleteStepRemovesConcurrent, &checkers);
 }
+
+#[test]
+fn rescue_that_takes_an_older_replica_is_caught() {
+    is_caught_by(Extra::Backups, InjectedBug::RescueKeepsFirstReplica, &["rescue"]);
+}
+
+#[test]
+fn restore_that_loses_a_job_is_caught() {
+    is_caught_by(Extra::Backups, InjectedBug::RestoreSkipsOpenMessage, &["restore"]);
+}
+
+#[test]
+fn forbidden_name_of_a_lease_that_is_not_found_is_caught() {
+    is_caught_by(Extra::Backups, InjectedBug::LeaseLocksNotSearched, &["lookups"]);
+}

@@ -9,7 +9,7 @@ use atoll_api::{
     ConsumerPosition, Message, NewMessage, StreamOptions, is_dead_letters, stream_home,
 };
 use atoll_base::codec::unknown;
-use atoll_base::{Code, Feature};
+use atoll_base::{Code, Feature, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
@@ -363,7 +363,7 @@ fn consumer_at(
     }
     let mut consumer = Consumer::new(position.by_key, *cursor);
     (consumer.tries, consumer.hold_ms) = (position.tries, position.hold_ms);
-    for &offset in open {
+    for &offset in open.iter().skip(usize::from(injected_bug!(RestoreSkipsOpenMessage))) {
         let mut open = Open::without_key(State::Ready);
         if offset >= stream.first {
             let found = stream.unacknowledged(name, (offset, position.by_key), step)?;
