@@ -489,13 +489,14 @@ pub struct ConsumerInfo {
     /// for their due time, their key or their turn after that, all consumers together list at most
     /// 200,000.
     pub unacknowledged: Vec<u64>,
-    /// Messages not assigned to a worker yet.
+    /// Messages that are due and not assigned to a worker yet. Of those from the cursor on, only
+    /// the newest few thousand are examined, and the others count as due.
     pub waiting: u64,
     /// Messages assigned to workers and not acknowledged yet.
     pub held: u64,
     /// Messages that wait for their next try. This is unrelated to a pause of the consumer.
     pub paused: u64,
-    /// Delayed messages below the cursor that are not due yet.
+    /// Delayed messages that are not due yet.
     pub delayed: u64,
     /// Messages without tries left that wait for space in the dead-letter stream.
     pub spent: u64,

@@ -1,13 +1,15 @@
 //! Read-only inspection of a lane, for the simulator, status pages and tests.
 
 use atoll_api::{KeyRange, StreamInfo, StreamStatus};
-use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
+use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, Timestamp, VersionVector};
 use atoll_cluster::ReplicaStatus;
 use atoll_cluster::usage::CatchUp;
 use atoll_raft::{Counters, RaftCore};
 use atoll_state_machine::StateMachine;
+use atoll_state_machine::stream::Now;
 use bytes::Bytes;
 
+use crate::knobs;
 use crate::lane::Lane;
 use crate::strict::replica::ReplicaState;
 
@@ -106,32 +108,38 @@ impl Lane {
     }
 
     /// Reports the streams of the shards that this lane leads. Scans all unacknowledged messages.
+    /// The caller tells the time, because the last turn of an idle lane may be long ago.
     #[must_use]
-    pub fn streams(&self) -> Vec<StreamReport> {
-        let leading = self.replicas.values().filter(|replica| replica.leads());
-        let leading = leading.filter_map(|r| Some((r, r.state_machine()?)));
+    pub fn streams(&self, wall: Timestamp) -> Vec<StreamReport> {
+        let engine = self.turn.engine.as_ref();
+        let earliest = Timestamp(wall.0.saturating_sub(self.turn.entry_dispute().earlier_ms));
+        let now = Now { earliest, latest: wall };
         let queues = &self.reporting.queues;
-        let reports = leading.flat_map(|(replica, machine)| {
-            machine.stream_names().filter_map(move |name| {
-                let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
-                let (keyspace, paused) =
-                    (replica.descriptor.keyspace, machine.paused_consumers(name));
+        let mut reports = Vec::new();
+        let mut visited = 0;
+        for replica in self.replicas.values().filter(|replica| replica.leads()) {
+            let Some(machine) = replica.state_machine() else { continue };
+            for name in machine.stream_names() {
+                let left = knobs::monitor_bytes_max().saturating_sub(visited);
+                let bytes_max = knobs::stream_info_bytes_max().min(left / 2);
+                let status = machine.stream_status_at(engine, name, now, bytes_max, &mut visited);
+                let Ok(StreamStatus { info, messages, .. }) = status else { continue };
                 let blocked_schedules =
                     replica.timers.waiting_schedules.blocked_count(name, machine);
-                Some(StreamReport {
-                    keyspace,
+                reports.push(StreamReport {
+                    keyspace: replica.descriptor.keyspace,
                     name: name.clone(),
                     info,
                     messages,
-                    paused,
+                    paused: machine.paused_consumers(name),
                     blocked_schedules,
                     skipped_occurrences: machine.schedule_skips(name).count,
                     dead_letters: machine.dead_letter_summary(name).0,
                     stalled_seconds: queues.stalled_for(replica.shard(), name).as_secs(),
-                })
-            })
-        });
-        reports.collect()
+                });
+            }
+        }
+        reports
     }
 
     /// Every replica's shard and applied index, and `true` unless it is quarantined.

@@ -317,7 +317,9 @@ fn read(
             StreamQueryResponse::Deliveries(deliveries)
         }
         StreamQuery::Info { stream, counts_only, without_deferred } => {
-            let mut status = state_machine.stream_status(stream)?;
+            let bytes_max = knobs::stream_info_bytes_max();
+            let mut status =
+                state_machine.stream_status_at(engine, stream, now, bytes_max, visited)?;
             *visited += ITEM_BYTES * count_items(&status.info);
             if *counts_only {
                 status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());

@@ -23,6 +23,7 @@ mod sessions;
 mod split;
 mod stale;
 mod storm;
+mod stream_counts;
 mod stream_views;
 mod turn_budgets;
 mod undecodable;

@@ -53,7 +53,7 @@ fn slow_batches_lose_no_occurrence_and_hold_up_no_other_stream() {
     for _ in 0..200 {
         cluster.now = cluster.now.after(SECOND / 5);
         cluster.round();
-        let streams = cluster.nodes[&node].lane.streams();
+        let streams = cluster.nodes[&node].lane.streams(cluster.wall());
         counts.push([streams[0].messages, streams[1].messages]);
     }
     assert_eq!(counts.last(), Some(&[COUNT, 1]));
@@ -71,7 +71,7 @@ fn schedule_whose_message_is_too_large_is_counted_and_holds_up_no_other() {
         cluster.ask(node, DATA, set("a", number, Schedule::every(SECOND, message))).unwrap();
     }
     cluster.run(5 * SECOND);
-    let report = cluster.nodes[&node].lane.streams().remove(0);
+    let report = cluster.nodes[&node].lane.streams(cluster.wall()).remove(0);
     assert_eq!(report.blocked_schedules, 1);
     assert!(report.messages >= 4);
 }

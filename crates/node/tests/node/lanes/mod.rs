@@ -495,6 +495,10 @@ impl Cluster {
         panic!("the catalog changes all the time");
     }
 
+    pub fn wall(&self) -> Timestamp {
+        Timestamp(self.now.0 / 1_000_000 + self.clock_ahead_ms)
+    }
+
     pub fn descriptor(&self, shard: ShardId) -> Descriptor {
         self.newest.shard(shard).unwrap().record.descriptor.clone()
     }

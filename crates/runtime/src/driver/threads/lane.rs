@@ -67,7 +67,7 @@ impl Turns for LaneDriver {
         let work_before = atoll_base::work::total();
         if ctx.raft_counts.is_requested(id) {
             // The Raft counters go last, because they wake the waiting scrape.
-            ctx.stream_stats.report(id, lane.streams());
+            ctx.stream_stats.report(id, lane.streams(ctx.health.time()));
             ctx.replica_stats.report(id, &lane.statuses(), lane.stored_counts());
             ctx.raft_counts.report(id, lane.counters());
         }

@@ -523,14 +523,18 @@ impl Consumer {
         self.lost > lost
     }
 
-    /// `kept` is the number of messages in the stream. The offsets of deferred messages are not
+    /// An upper bound on the messages from the cursor on, among which there may be gaps. `kept` is
+    /// the number of messages in the stream.
+    pub(crate) fn unopened_max(&self, next: u64, kept: u64) -> u64 {
+        let opened = self.open.len() as u64 + self.backlog.count();
+        (next - self.cursor).min(kept.saturating_sub(opened))
+    }
+
+    /// All of [`Consumer::unopened_max`] count as waiting. The offsets of deferred messages are not
     /// listed.
     pub(crate) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
         atoll_base::work::add(self.open.len());
-        // A consumer that was created later has gaps ahead of it.
         let (deferred, not_due) = (self.backlog.count(), self.backlog.delayed());
-        let ahead =
-            (next - self.cursor).min(kept.saturating_sub(self.open.len() as u64 + deferred));
         let count = |is: fn(&State) -> bool| {
             self.open.values().filter(|open| is(&open.state)).count() as u64
         };
@@ -541,7 +545,7 @@ impl Consumer {
             name: name.clone(),
             cursor: self.cursor,
             unacknowledged: self.open.keys().copied().collect(),
-            waiting: ahead
+            waiting: self.unopened_max(next, kept)
                 + deferred.saturating_sub(not_due)
                 + count(|state| *state == State::Ready),
             held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),

@@ -1,6 +1,8 @@
 //! Lists and counts a consumer's jobs. One query reads a bounded part of its open messages and of those
 //! from its cursor on, or of the dead letters.
 
+use std::ops::Range;
+
 use atoll_api::queue_op::{FoundJobs, JobsQuery, SelectJobs};
 use atoll_api::queued_job::{JOBS_PER_PAGE_MAX, QueuedJob, QueuedJobState as JobState, cut_error};
 use atoll_api::{Message, Retention, dead_letters_of};
@@ -152,10 +154,7 @@ impl Listing<'_> {
                 found.resume = Some(offset);
                 break;
             }
-            if offset < self.stream.added.redriven_end
-                && self.stream.consumers.len() > 1
-                && self.is_other(redriven_for(&message_at(self.lookup, offset)?.headers))
-            {
+            if self.is_other(redrive_target(self.stream, self.lookup, offset)?) {
                 continue;
             }
             let wait = delay.wait(self.now);
@@ -226,14 +225,36 @@ fn message_at(lookup: Lookup<'_>, offset: u64) -> Result<Message, MachineError> 
     Ok(decode(lookup.scope, offset, stored)?.0)
 }
 
+/// The only consumer that gets a message, if the stream has others too (STREAM-9).
+pub(crate) fn redrive_target<'s>(
+    stream: &'s StreamState,
+    lookup: Lookup<'_>,
+    offset: u64,
+) -> Result<Option<&'s Bytes>, MachineError> {
+    if offset >= stream.added.redriven_end || stream.consumers.len() <= 1 {
+        return Ok(None);
+    }
+    let message = message_at(lookup, offset)?;
+    let target = redriven_for(&message.headers).and_then(|it| stream.consumers.get_key_value(it));
+    Ok(target.map(|(name, _)| name))
+}
+
 /// The offsets and delays of the messages from an offset on.
 pub(crate) fn delays_from(
     lookup: Lookup<'_>,
     from: u64,
 ) -> impl Iterator<Item = Result<(u64, Delay), MachineError>> {
+    delays_in(lookup, from..u64::MAX, Direction::Forward)
+}
+
+pub(super) fn delays_in(
+    lookup: Lookup<'_>,
+    offsets: Range<u64>,
+    direction: Direction,
+) -> impl Iterator<Item = Result<(u64, Delay), MachineError>> {
     let scope = lookup.scope;
-    let keys = [from, u64::MAX].map(|offset| record::message_key(lookup.name, offset));
-    lookup.scan(keys, Direction::Forward).map(move |pair| {
+    let keys = [offsets.start, offsets.end].map(|it| record::message_key(lookup.name, it));
+    lookup.scan(keys, direction).map(move |pair| {
         let (key, head) = pair?;
         let delay = record::message_delay(head).map_err(|e| scope.record("message", e))?;
         Ok((record::offset_of(&key).unwrap_or_default(), delay))

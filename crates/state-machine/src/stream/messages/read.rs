@@ -21,6 +21,7 @@ use crate::stream::table::not_joined;
 
 impl StateMachine {
     /// Returns the state of a stream and its consumers, without the offsets of deferred messages.
+    /// It reads no message, so all that a consumer has not reached count as waiting.
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist.

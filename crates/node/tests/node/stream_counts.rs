@@ -1,0 +1,94 @@
+//! What the info and the metrics of a stream count for a consumer without workers.
+
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
+
+use atoll_api::{Command, JoinOp, LeaseOp, NewMessage, Op, StreamOp, StreamOptions, Worker};
+use atoll_base::{LeaseId, Timestamp};
+use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
+use atoll_node::Maintenance;
+use bytes::Bytes;
+
+use crate::lanes::{Cluster, DATA, SECOND};
+
+const JOBS: Bytes = Bytes::from_static(b"jobs");
+const WORKER: Worker = Worker { lease: LeaseId(1), number: 1 };
+const MINUTE_MS: u64 = 60_000;
+
+fn with_consumer() -> Cluster {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    let ttl_ms = 60 * MINUTE_MS;
+    let grant = LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms, lock_delay_ms: 0 };
+    cluster.ask_leader(DATA, &RequestBody::Command(Command::anonymous(Op::Lease(grant)))).unwrap();
+    apply(&mut cluster, StreamOp::Create { stream: JOBS, options: StreamOptions::default() });
+    join_and_leave(&mut cluster, "a");
+    cluster
+}
+
+fn apply(cluster: &mut Cluster, op: StreamOp) {
+    cluster.ask_leader(DATA, &RequestBody::Command(Command::anonymous(Op::Stream(op)))).unwrap();
+}
+
+fn join_and_leave(cluster: &mut Cluster, consumer: &'static str) {
+    let join = JoinOp {
+        stream: JOBS,
+        consumer: consumer.into(),
+        worker: WORKER,
+        prefetch: 1,
+        from: None,
+        by_key: false,
+        tries: None,
+        hold_ms: None,
+        reports: false,
+        may_lapse: false,
+    };
+    apply(cluster, StreamOp::Join(join));
+    apply(cluster, StreamOp::Leave { stream: JOBS, consumer: consumer.into(), worker: WORKER });
+}
+
+fn publish(cluster: &mut Cluster, delay_ms: u64, count: usize) {
+    let messages = vec![NewMessage { delay_ms, ..NewMessage::default() }; count];
+    apply(cluster, StreamOp::Publish { stream: JOBS, messages });
+}
+
+/// The waiting and the delayed messages of each consumer, which must be the same in the metrics.
+fn counts(cluster: &mut Cluster) -> Vec<(u64, u64)> {
+    let query = StreamQuery::Info { stream: JOBS, counts_only: true, without_deferred: true };
+    let response = cluster.ask_leader(DATA, &RequestBody::Stream(query)).unwrap();
+    let ResponseBody::Stream(StreamQueryResponse::Info(status)) = response else { panic!() };
+    let counts = Vec::from_iter(status.info.consumers.iter().map(|it| (it.waiting, it.delayed)));
+    assert_eq!(metrics(cluster, 0), counts);
+    counts
+}
+
+fn metrics(cluster: &mut Cluster, later_ms: u64) -> Vec<(u64, u64)> {
+    let node = cluster.leader(DATA);
+    let reports = cluster.nodes[&node].lane.streams(Timestamp(cluster.wall().0 + later_ms));
+    reports[0].info.consumers.iter().map(|it| (it.waiting, it.delayed)).collect()
+}
+
+#[test]
+fn delayed_message_is_waiting_once_it_is_due() {
+    let mut cluster = with_consumer();
+    publish(&mut cluster, MINUTE_MS, 1);
+    assert_eq!(counts(&mut cluster), [(0, 1)]);
+    assert_eq!(metrics(&mut cluster, MINUTE_MS), [(1, 0)], "also if the lane has had no turn");
+
+    // A worker has passed the first message, and none reaches the later ones.
+    join_and_leave(&mut cluster, "a");
+    publish(&mut cluster, MINUTE_MS, 1);
+    join_and_leave(&mut cluster, "b");
+    publish(&mut cluster, 10 * MINUTE_MS, 1);
+    publish(&mut cluster, 0, 1);
+    assert_eq!(counts(&mut cluster), [(1, 3), (1, 1)]);
+    cluster.run(62 * SECOND);
+    assert_eq!(counts(&mut cluster), [(3, 1), (1, 1)]);
+}
+
+#[test]
+fn messages_beyond_the_budget_of_an_info_count_as_waiting() {
+    let mut cluster = with_consumer();
+    (0..5).for_each(|_| publish(&mut cluster, MINUTE_MS, 1000));
+    let (waiting, delayed) = counts(&mut cluster)[0];
+    assert_eq!(waiting + delayed, 5000);
+    assert!((3000..4100).contains(&delayed), "{delayed}");
+}
