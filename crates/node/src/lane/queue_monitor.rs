@@ -110,7 +110,8 @@ impl QueueMonitor {
                         let from = before.searches.get(&id).map_or(first, |it| first.max(*it));
                         let bytes_max =
                             knobs::monitor_bytes_max().saturating_sub(self.searched_bytes) / 2;
-                        let search = machine.find_due(engine, stream, from, wall, bytes_max);
+                        let search =
+                            machine.find_due(engine, stream, &work.consumer, from, wall, bytes_max);
                         self.searched_bytes += search.bytes;
                         self.searches.insert(id, search.resume);
                         if !search.is_found {

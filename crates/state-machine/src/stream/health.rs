@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
 use super::consumers::delay::Now;
-use super::jobs::read::delays_from;
+use super::jobs::read::{delays_from, redrive_target};
 use super::records::lookup::Lookup;
 use super::skips::Skips;
 use super::state::StreamState;
@@ -46,7 +46,8 @@ impl StateMachine {
     pub fn pending_work(&self, name: &[u8], now: Timestamp) -> Vec<PendingWork> {
         let Ok(stream) = self.streams.live(name) else { return Vec::new() };
         let birth = stream.birth;
-        let is_uncertain = |from: &u64| stream.delayed_until > now || *from < stream.added.gaps_end;
+        let skips_end = stream.added.gaps_end.max(stream.added.redriven_end);
+        let is_uncertain = |from: &u64| stream.delayed_until > now || *from < skips_end;
         let is_queue = stream.options.retention == Retention::Work && !is_dead_letters(name);
         if is_queue && stream.consumers.is_empty() && stream.count() > 0 {
             let unopened_from = Some(stream.first).filter(is_uncertain);
@@ -62,24 +63,29 @@ impl StateMachine {
         pending.map(describe).collect()
     }
 
-    /// Looks for a due message from an offset on, in about `bytes_max` bytes and at least one message.
-    /// One that can't be read counts as due.
+    /// Looks for a message that is due for a consumer from an offset on, in about `bytes_max` bytes
+    /// and at least one message. One that can't be read counts as due.
     #[must_use]
     pub fn find_due(
         &self,
         engine: &dyn Engine,
         name: &Bytes,
+        consumer: &Bytes,
         from: u64,
         now: Timestamp,
         bytes_max: u64,
     ) -> DueSearch {
+        let Ok(stream) = self.streams.live(name) else { return DueSearch::default() };
         let view = engine.view();
         let heads = HeadReads(&*view);
         let meter = Meter::new(bytes_max);
         let reads = meter.on(&heads);
-        for item in delays_from(Lookup { scope: &self.scope, reads: &reads, name }, from) {
+        let lookup = Lookup { scope: &self.scope, reads: &reads, name };
+        for item in delays_from(lookup, from) {
             let (offset, delay) = item.unwrap_or_default();
-            let is_found = delay.wait(Now { earliest: now, latest: now }).is_none();
+            let target = redrive_target(stream, lookup, offset).unwrap_or_default();
+            let is_found = target.is_none_or(|it| it == consumer)
+                && delay.wait(Now { earliest: now, latest: now }).is_none();
             if is_found || meter.bytes() >= bytes_max {
                 let resume = if is_found { offset } else { offset + 1 };
                 return DueSearch { is_found, resume, bytes: meter.bytes() };

@@ -6,7 +6,7 @@ use atoll_api::{
     Decision, IntentOp, IntentReply, PartKey, StreamStep, TxnId, TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::{ClientId, KeyspaceId, Sequence};
-use atoll_state_machine::stream::Now;
+use atoll_state_machine::stream::{Now, PendingWork};
 
 use super::*;
 
@@ -173,12 +173,38 @@ fn delayed_jobs_without_a_worker_are_no_work_until_one_is_due() {
     let Replica { state_machine, engine, .. } = &shard.steady;
     assert_eq!(state_machine.pending_work(&JOBS, Timestamp(START))[0].unopened_from, Some(1));
     let search = |now, bytes_max| {
-        let search = state_machine.find_due(engine, &JOBS, 1, Timestamp(now), bytes_max);
+        let search =
+            state_machine.find_due(engine, &JOBS, &Bytes::new(), 1, Timestamp(now), bytes_max);
         (search.is_found, search.resume)
     };
     assert_eq!(search(START, u64::MAX), (false, 0));
     assert_eq!(search(START + 1000, 0), (false, 2));
     assert_eq!(search(START + 1000, u64::MAX), (true, 2));
+}
+
+#[test]
+fn job_that_is_redriven_for_another_consumer_is_no_work_and_not_waiting() {
+    let mut shard = Shard::of_format_6(Retention::Work);
+    shard.join("a", 9);
+    shard.join("b", 9);
+    shard.publish("", 0, 1).unwrap();
+    shard.settle_all("a", StreamOp::Ack);
+    shard.settle_all("b", nak);
+    for consumer in ["a", "b"].map(Bytes::from) {
+        shard.run(StreamOp::Leave { stream: JOBS, consumer, worker: WORKER }).unwrap();
+    }
+    shard.redrive(9).unwrap();
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let wall = Timestamp(START);
+    let has_work = |work: &PendingWork| {
+        let search = |from| state_machine.find_due(engine, &JOBS, &work.consumer, from, wall, 9999);
+        work.unopened_from.is_none_or(|from| search(from).is_found)
+    };
+    let pending = state_machine.pending_work(&JOBS, wall);
+    assert_eq!(Vec::from_iter(pending.iter().map(has_work)), [false, true]);
+    let now = Now { earliest: wall, latest: wall };
+    let status = state_machine.stream_status_at(engine, &JOBS, now, 9999, &mut 0).unwrap();
+    assert_eq!(Vec::from_iter(status.info.consumers.iter().map(|it| it.waiting)), [0, 1]);
 }
 
 impl Shard {
