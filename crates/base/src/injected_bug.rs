@@ -77,6 +77,8 @@ bugs! {
     RollupIgnoresSubject,
     /// A stream with the retention `interest` removes a message at its first acknowledgement (STREAM-12).
     InterestEndsAtFirstAck,
+    /// A job that is run at once keeps its delay for the consumers that have not reached it.
+    RunNowKeepsDelay,
     /// The scrub hashes only the keys of a replica.
     ScrubIgnoresValues,
     /// The scrub hashes a view that is behind the marker (SCRUB-1).

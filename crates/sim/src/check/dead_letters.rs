@@ -1,5 +1,6 @@
 //! A job that fails becomes one dead letter. A redrive or a retry makes it one job again, which
-//! only the consumer at which it failed gets. A cancel or a purge removes exactly its jobs.
+//! only the consumer at which it failed gets. A cancel or a purge removes exactly its jobs. A
+//! delayed job that is run at once loses its delay.
 //!
 //! Source: STREAM-2, STREAM-4, STREAM-8, STREAM-9 and STREAM-18. The model gets the commands in the
 //! order in which they were applied. Its consumers give each job one try.
@@ -8,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::queue_op::{QueueOp, QueueReply};
 use atoll_api::queued_job::{JobOutcome, QueuedJobId};
-use atoll_api::{Appended, DeliveryId, Message, MessagePage, Reply, StreamOp, StreamReply};
+use atoll_api::{
+    Appended, DeliveryId, Message, MessagePage, NewMessage, Reply, StreamOp, StreamReply,
+    StreamStep, TxnResult,
+};
 use bytes::Bytes;
 
 use super::{Violation, require};
@@ -22,6 +26,8 @@ struct Job {
     body: Bytes,
     /// The consumers that have yet to settle the job, or the one at which the letter has failed.
     consumers: BTreeSet<usize>,
+    /// Its delay outlasts the run. Only a wrong clock lets a worker get it.
+    is_delayed: bool,
 }
 
 /// The messages of one stream by their offsets.
@@ -57,16 +63,49 @@ impl QueueModel {
     }
 
     pub(crate) fn has_jobs(&self, consumer: usize) -> bool {
-        self.jobs.kept.values().any(|it| it.consumers.contains(&consumer))
+        self.jobs.kept.values().any(|it| it.consumers.contains(&consumer) && !it.is_delayed)
+    }
+
+    pub(crate) fn first_delayed(&self) -> Option<u64> {
+        self.jobs.kept.iter().find(|(_, it)| it.is_delayed).map(|(offset, _)| *offset)
+    }
+
+    /// Checks a transaction that has only this step, as the command that does the same.
+    pub(crate) fn on_step(&mut self, step: StreamStep, result: TxnResult) -> Result<(), Violation> {
+        let (op, reply) = match (step, result) {
+            (StreamStep::Cancel { stream, job }, TxnResult::Delete { deleted, .. }) => {
+                let outcome = match deleted {
+                    1 => JobOutcome::Done(job),
+                    _ if self.stream_of(job).kept.contains_key(&job.offset) => {
+                        JobOutcome::InProgress
+                    }
+                    _ => JobOutcome::Gone,
+                };
+                let op = StreamOp::Queue { stream, op: QueueOp::Cancel(job) };
+                (op, Reply::Queue(QueueReply::Changed(outcome)))
+            }
+            (StreamStep::PublishAt { stream, message, due }, TxnResult::Stream(reply)) => {
+                let op = QueueOp::PublishAt { messages: vec![message], due };
+                (StreamOp::Queue { stream, op }, Reply::Stream(reply))
+            }
+            (StreamStep::Fail { delivery, pause_ms, reason }, TxnResult::Stream(reply)) => {
+                (StreamOp::Fail { delivery, pause_ms, reason }, Reply::Stream(reply))
+            }
+            other => return Err(Violation::new(CHECKER, format!("a step returned {other:?}"))),
+        };
+        self.on_command(&op, &reply)
     }
 
     /// Applies a command and checks its reply.
     pub(crate) fn on_command(&mut self, op: &StreamOp, reply: &Reply) -> Result<(), Violation> {
         let expected = match op {
             StreamOp::Publish { messages, .. } => {
-                let consumers: BTreeSet<_> = (0..CONSUMERS.len()).collect();
-                let job = |body: &Bytes| Job { body: body.clone(), consumers: consumers.clone() };
-                published(messages.iter().map(|it| self.jobs.append(job(&it.body))))
+                published(messages.iter().map(|it| self.jobs.append(Job::new(it))))
+            }
+            // Its time is in the past, and it replaces the delays of the messages.
+            StreamOp::Queue { op: QueueOp::PublishAt { messages, .. }, .. } => {
+                let jobs = messages.iter().map(|it| Job { is_delayed: false, ..Job::new(it) });
+                published(jobs.map(|it| self.jobs.append(it)))
             }
             StreamOp::Redrive { before, limit, .. } => {
                 let letters = self.letters.kept.extract_if(..*before, |_, _| true);
@@ -131,7 +170,8 @@ impl QueueModel {
         self.workers.entry(consumer).or_default().remove(offset);
         let job = self.jobs.kept.get_mut(offset).expect("its delivery was checked");
         job.consumers.remove(&consumer);
-        let letter = Job { body: job.body.clone(), consumers: [consumer].into() };
+        let letter =
+            Job { body: job.body.clone(), consumers: [consumer].into(), is_delayed: false };
         if job.consumers.is_empty() {
             self.jobs.kept.remove(offset);
             self.finished.insert(*offset);
@@ -142,6 +182,17 @@ impl QueueModel {
     /// Returns the right reply. Where several are right, `reply` chooses.
     fn change(&mut self, op: &QueueOp, reply: &Reply) -> QueueReply {
         match *op {
+            QueueOp::RunNow(id) if !id.is_dead => {
+                let is_done = *reply == Reply::Queue(QueueReply::Changed(JobOutcome::Done(id)));
+                let is_held = !is_done && self.is_in_progress(id.offset, reply);
+                let job = self.jobs.kept.get_mut(&id.offset).expect("the job is delayed");
+                job.is_delayed = false;
+                QueueReply::Changed(if is_held {
+                    JobOutcome::InProgress
+                } else {
+                    JobOutcome::Done(id)
+                })
+            }
             QueueOp::RunNow(id) => {
                 QueueReply::Changed(match self.letters.kept.remove(&id.offset) {
                     Some(letter) => {
@@ -172,7 +223,7 @@ impl QueueModel {
                 let purged = self.stream_of(from).kept.extract_if(.., |it, _| range.contains(it));
                 QueueReply::Purged { count: purged.count() as u64, rest }
             }
-            QueueOp::PublishAt { .. } => unreachable!("no client sends {op:?}"),
+            QueueOp::PublishAt { .. } => unreachable!("the caller handles {op:?}"),
         }
     }
 
@@ -188,6 +239,13 @@ impl QueueModel {
     }
 }
 
+impl Job {
+    fn new(message: &NewMessage) -> Self {
+        let consumers = (0..CONSUMERS.len()).collect();
+        Self { body: message.body.clone(), consumers, is_delayed: message.delay_ms > 0 }
+    }
+}
+
 impl Messages {
     fn append(&mut self, job: Job) -> u64 {
         self.last_offset += 1;
@@ -196,8 +254,9 @@ impl Messages {
     }
 
     fn check(&self, found: &[&Message], next: u64) -> Result<(), Violation> {
-        let found: Vec<_> = found.iter().map(|it| (it.offset, &it.body)).collect();
-        let kept: Vec<_> = self.kept.iter().map(|(offset, it)| (*offset, &it.body)).collect();
+        let found: Vec<_> = found.iter().map(|it| (it.offset, &it.body, it.delay_ms > 0)).collect();
+        let kept: Vec<_> =
+            self.kept.iter().map(|(offset, it)| (*offset, &it.body, it.is_delayed)).collect();
         require(found == kept && next == self.last_offset + 1, CHECKER, || {
             format!("a stream has {found:?} before offset {next}, not {self:?}")
         })

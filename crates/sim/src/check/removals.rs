@@ -10,6 +10,7 @@ use atoll_api::message_ttl::MessageTtl;
 use atoll_api::pull_op::{
     Conditional, Extras, Keep, PullOp, PullReply, Rejected, Rollup, Sent, matches,
 };
+use atoll_api::pull_query::Scanned;
 use atoll_api::{Appended, Message, MessagePage, NewMessage, StreamOptions};
 use bytes::Bytes;
 
@@ -81,11 +82,20 @@ impl StreamModel {
         self.kept.iter().filter(|(_, it)| it.subject == subject).map(|(at, _)| *at).collect()
     }
 
+    /// The offset of the last message that a filter matches, or 0.
+    pub(crate) fn last_match(&self, filter: &Bytes) -> u64 {
+        self.kept.iter().rfind(|(_, it)| matches(filter, &it.subject)).map_or(0, |(at, _)| *at)
+    }
+
     /// Applies a command and checks its reply.
     pub(crate) fn on_command(&mut self, op: &PullOp, reply: &PullReply) -> Result<(), Violation> {
         let expected = match op {
             PullOp::Configure { options, extras, .. } => {
                 (self.options, self.extras) = (*options, extras.clone());
+                PullReply::Done
+            }
+            PullOp::AllowTtl => {
+                self.extras.allows_ttl = true;
                 PullReply::Done
             }
             PullOp::Publish(all) => {
@@ -107,8 +117,8 @@ impl StreamModel {
             PullOp::Take { consumer, offsets, .. } => {
                 let taken = &mut self.consumers.entry(consumer.clone()).or_default().taken;
                 let sent = offsets.iter().map(|offset| {
-                    taken.insert(*offset, false);
-                    Some(Sent { sequence: taken.len() as u64, deliveries: 1 })
+                    let is_new = taken.insert(*offset, false).is_none();
+                    is_new.then_some(Sent { sequence: taken.len() as u64, deliveries: 1 })
                 });
                 PullReply::Taken(sent.collect())
             }
@@ -136,21 +146,22 @@ impl StreamModel {
     }
 
     /// Checks that a scan has found all messages below `resume` that a consumer has yet to take.
-    /// If it has found none of those that are due, it must get further than the last scan.
-    pub(crate) fn on_scan(
-        &mut self,
-        consumer: &Bytes,
-        found: &[u64],
-        resume: u64,
-    ) -> Result<(), Violation> {
+    /// If it has found none of those that are due, it must get further than the last scan. But a
+    /// leader whose clock is behind the last command first offers an open message, which may fill
+    /// the page. The `Take` that follows does not deliver it.
+    pub(crate) fn on_scan(&mut self, consumer: &Bytes, page: &Scanned) -> Result<(), Violation> {
+        let found = &Vec::from_iter(page.fresh.iter().map(|it| it.offset));
+        let resume = page.resume;
         let consumer = self.consumers.get_mut(consumer).expect("the consumer is created");
         let last = std::mem::replace(&mut consumer.resume, resume);
         let Consumer { filter, taken, .. } = consumer;
         let matching = self.kept.iter().filter(|(_, it)| matches(filter, &it.subject));
         let due: Vec<u64> = matching.map(|it| *it.0).filter(|it| !taken.contains_key(it)).collect();
         let is_complete = due.iter().filter(|it| **it < resume).eq(found);
-        let has_advanced = !found.is_empty() || due.is_empty() || resume > last;
-        require(is_complete && has_advanced, CHECKER, || {
+        let are_open = page.due.iter().all(|it| taken.get(&it.offset) == Some(&false));
+        let is_empty = found.is_empty() && page.due.is_empty();
+        let has_advanced = !is_empty || due.is_empty() || resume > last;
+        require(is_complete && are_open && has_advanced, CHECKER, || {
             format!("a scan found {found:?} of {due:?} and stopped at {resume}, the last at {last}")
         })
     }
@@ -188,8 +199,11 @@ impl StreamModel {
     fn publish(&mut self, one: &Conditional) -> Result<Appended, Rejected> {
         let subject = &one.message.subject;
         let earlier = self.offsets_of(subject);
-        let last = earlier.last().copied().unwrap_or(0);
+        let last = self.last_match(one.subject_filter.as_ref().unwrap_or(subject));
         let is_subject_full = (1..=earlier.len() as u64).contains(&self.extras.per_subject_max);
+        if one.last.is_some_and(|it| it != self.next - 1) {
+            return Err(Rejected::Last(self.next - 1));
+        }
         if one.last_of_subject.is_some_and(|it| it != last) {
             return Err(Rejected::Last(last));
         }

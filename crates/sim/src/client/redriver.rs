@@ -1,16 +1,17 @@
 //! The users of a work stream with two consumers, whose jobs become dead letters when they fail
-//! once. An operator redrives, retries, cancels and purges them. After each change the client reads
-//! the stream or its dead letters.
+//! once. An operator redrives, retries, cancels and purges them, also in transactions, and runs
+//! delayed jobs at once. After each change the client reads the stream or its dead letters.
 
 use std::collections::VecDeque;
 
 use atoll_api::queue_op::QueueOp;
 use atoll_api::queued_job::QueuedJobId;
+use atoll_api::stream_op::DELAY_MS_MAX;
 use atoll_api::{
-    Delivery, DeliveryId, JoinOp, LeaseOp, MessagePage, NewMessage, Op, Retention, StreamOp,
-    StreamOptions, Token, Worker, dead_letters_of,
+    Delivery, DeliveryId, JoinOp, LeaseOp, MessagePage, NewMessage, Op, Reply, Retention, StreamOp,
+    StreamOptions, StreamStep, Token, TxnOp, TxnStep, Worker, dead_letters_of,
 };
-use atoll_base::{Failure, Feature, LeaseId, Rng};
+use atoll_base::{Failure, Feature, LeaseId, Rng, Timestamp};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 
 use super::ClientContext;
@@ -86,6 +87,29 @@ impl Redriver {
         self.stream.stream_command(StreamOp::Queue { stream: self.stream.key.clone(), op })
     }
 
+    fn transaction(&self, step: StreamStep) -> Call {
+        let then = vec![TxnStep::Stream(step)];
+        self.stream.command(Op::Txn(TxnOp { then, ..TxnOp::default() }))
+    }
+
+    fn publish(&mut self, ctx: &mut ClientContext<'_>) -> Call {
+        let stream = self.stream.key.clone();
+        let due = Timestamp(1);
+        let mut messages = Vec::new();
+        for _ in 0..self.rng.range(1, 4) {
+            let body = ctx.record.next_value().to_string().into();
+            let delay_ms = if self.rng.chance(1, 5) { DELAY_MS_MAX } else { 0 };
+            messages.push(NewMessage { body, delay_ms, ..NewMessage::default() });
+        }
+        match self.rng.below(6) {
+            0 => self.queue_command(QueueOp::PublishAt { messages, due }),
+            1 => {
+                self.transaction(StreamStep::PublishAt { stream, message: messages.remove(0), due })
+            }
+            _ => self.stream.stream_command(StreamOp::Publish { stream, messages }),
+        }
+    }
+
     fn choose(&mut self, ctx: &mut ClientContext<'_>) -> Call {
         let stream = self.stream.key.clone();
         let (job, letter) = self.model.next_offsets();
@@ -95,20 +119,20 @@ impl Redriver {
         let id =
             if is_dead { QueuedJobId::dead(None, offset) } else { QueuedJobId::new(None, offset) };
         let has_workers = self.members.iter().any(Option::is_some);
+        if let Some(delayed) = self.model.first_delayed().filter(|_| self.rng.chance(1, 15)) {
+            return self.queue_command(QueueOp::RunNow(QueuedJobId::new(None, delayed)));
+        }
         match self.rng.below(20) {
-            0..4 if self.model.count() < JOBS_MAX => {
-                let count = self.rng.range(1, 4);
-                let bodies = (0..count).map(|_| ctx.record.next_value().to_string().into());
-                let messages = bodies.map(|body| NewMessage { body, ..NewMessage::default() });
-                let messages = messages.collect();
-                self.stream.stream_command(StreamOp::Publish { stream, messages })
-            }
+            0..4 if self.model.count() < JOBS_MAX => self.publish(ctx),
             4 | 5 => {
                 let (before, limit) =
                     (letter + 1 - self.rng.below(3).min(letter), self.rng.range(1, 4));
                 self.stream.stream_command(StreamOp::Redrive { stream, before, limit })
             }
             6..9 if is_dead && offset < end => self.queue_command(QueueOp::RunNow(id)),
+            9 if offset < end && self.rng.chance(1, 2) => {
+                self.transaction(StreamStep::Cancel { stream, job: id })
+            }
             9 if offset < end => self.queue_command(QueueOp::Cancel(id)),
             // The model does not know which jobs a worker is about to get.
             10 if is_dead || !has_workers => {
@@ -157,6 +181,10 @@ impl Redriver {
             return self.stream.call(RequestBody::Stream(query));
         };
         let delivery = DeliveryId { stream, consumer, offset: message.offset, token };
+        if may_fail && self.rng.chance(1, 8) {
+            let reason = "no".to_owned();
+            return self.transaction(StreamStep::Fail { delivery, pause_ms: None, reason });
+        }
         self.stream.stream_command(match self.rng.below(3) {
             0 if may_fail => StreamOp::Nak { delivery, pause_ms: None },
             1 if may_fail => StreamOp::Fail { delivery, pause_ms: None, reason: "no".to_owned() },
@@ -214,10 +242,16 @@ impl Workload for Redriver {
     ) -> Result<(), Violation> {
         match (request, result) {
             (RequestBody::Command(command), Ok(ResponseBody::Command(reply))) => {
-                let Op::Stream(op) = &command.op else { return Ok(()) };
-                self.must_read_jobs = self.planned.is_empty();
                 let before = self.model.letter_offsets();
-                self.model.on_command(op, &reply)?;
+                match (&command.op, reply) {
+                    (Op::Stream(op), reply) => self.model.on_command(op, &reply)?,
+                    (Op::Txn(txn), Reply::Txn { mut results, .. }) => {
+                        let step = txn.then[0].on_stream().expect("it has one stream step");
+                        self.model.on_step(step.clone(), results.remove(0))?;
+                    }
+                    _ => return Ok(()),
+                }
+                self.must_read_jobs = self.planned.is_empty();
                 self.must_read_letters = self.model.letter_offsets() != before;
                 Ok(())
             }

@@ -5,9 +5,13 @@
 use std::collections::BTreeMap;
 
 use atoll_api::message_ttl::TTL_HEADER;
-use atoll_api::pull_op::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start, Verdict};
+use atoll_api::pull_op::{
+    Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rollup, Start, Verdict,
+};
 use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
-use atoll_api::{Command, MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions};
+use atoll_api::{
+    Command, MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions, StreamUpdate,
+};
 use atoll_base::{Code, Failure, Feature, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -135,6 +139,7 @@ impl Remover {
                 extras.keep = Keep::WhileWanted;
             }
             16 if extras.keep == Keep::WhileWanted => extras.keep = Keep::Limits,
+            18 if ctx.record.formats.newest.has(Feature::MessageTtls) => return PullOp::AllowTtl,
             _ => {
                 let count = self.rng.range(1, 4);
                 return PullOp::Publish((0..count).map(|_| self.message(ctx)).collect());
@@ -167,9 +172,14 @@ impl Remover {
             1..6 => Rollup::Subject,
             _ => Rollup::None,
         };
-        let last = model.offsets_of(&message.subject).last().copied().unwrap_or(0);
-        let last_of_subject = self.rng.chance(1, 4).then(|| last + self.rng.below(4) / 3);
-        Conditional { message, last_of_subject, rollup, ..Conditional::default() }
+        let has_filter =
+            ctx.record.formats.newest.has(Feature::FilterConditions) && self.rng.chance(1, 8);
+        let subject_filter = self.rng.pick(&FILTERS).filter(|_| has_filter).map(|it| (*it).into());
+        let last = model.last_match(subject_filter.as_ref().unwrap_or(&message.subject));
+        let has_condition = has_filter || self.rng.chance(1, 4);
+        let last_of_subject = has_condition.then(|| last + self.rng.below(4) / 3);
+        let last = self.rng.chance(1, 10).then_some(model.next - 1);
+        Conditional { message, last, last_of_subject, subject_filter, rollup, last_id: None }
     }
 
     fn on_command(
@@ -182,6 +192,13 @@ impl Remover {
         match (op, result) {
             (StreamOp::Pull { op, .. }, Ok(ResponseBody::Command(Reply::Pull(reply)))) => {
                 return model.on_command(op, &reply);
+            }
+            (StreamOp::Update { update, .. }, Ok(_)) => {
+                let max_messages = update.max_messages.filter(|max| *max > 0);
+                let options = StreamOptions { max_messages, ..model.options };
+                let same =
+                    PullOp::Configure { options, extras: model.extras.clone(), creates: false };
+                return model.on_command(&same, &PullReply::Done);
             }
             (StreamOp::DeleteConsumer { consumer, .. }, Ok(_)) => model.delete_consumer(consumer),
             (StreamOp::Pull { op: op @ PullOp::Configure { extras, .. }, .. }, Err(failure))
@@ -200,9 +217,9 @@ impl Remover {
     }
 
     fn on_scan(&mut self, consumer: Bytes, scanned: &Scanned) -> Result<(), Violation> {
-        let offsets: Vec<u64> = scanned.fresh.iter().map(|it| it.offset).collect();
+        let offsets = scanned.due.iter().chain(&scanned.fresh).map(|it| it.offset).collect();
         let model = self.model.as_mut().expect("the stream is created");
-        model.on_scan(&consumer, &offsets, scanned.resume)?;
+        model.on_scan(&consumer, scanned)?;
         let (version, cursor) = (scanned.seen.version, scanned.resume);
         self.planned = Some(PullOp::Take { consumer, version, offsets, cursor });
         Ok(())
@@ -251,6 +268,11 @@ impl Workload for Remover {
             None if ctx.record.is_closing => return Next::Done,
             None if self.model.is_none() => self.create(ctx),
             None if self.rng.chance(1, 3) => return Next::Call(self.consume()),
+            None if self.rng.chance(1, 40) => {
+                let mut update = StreamUpdate::default();
+                update.max_messages = self.rng.pick(&[0, 3, 8]).copied();
+                return Next::Call(self.stream.stream_command(StreamOp::Update { stream, update }));
+            }
             None => self.change_stream(ctx),
         };
         Next::Call(self.command(op))

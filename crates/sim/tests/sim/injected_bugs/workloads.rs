@@ -46,6 +46,11 @@ fn removal_of_a_message_that_a_consumer_wants_is_caught() {
 }
 
 #[test]
+fn job_that_is_run_at_once_and_stays_delayed_is_caught() {
+    is_caught_by(Extra::DeadLetters, InjectedBug::RunNowKeepsDelay, &["dead letters"]);
+}
+
+#[test]
 fn scrub_that_reports_healthy_replicas_is_caught() {
     is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresMarker, &["scrub: SCRUB-1"]);
 }

@@ -256,7 +256,7 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let (message, _) = decode(step.scope, offset, stored.clone())?;
-        if message.delay_ms == 0 || is_placeholder(&stored) {
+        if message.delay_ms == 0 || is_placeholder(&stored) || injected_bug!(RunNowKeepsDelay) {
             return Ok(());
         }
         let Message { appended_at, subject, key, headers, body, .. } = message;
