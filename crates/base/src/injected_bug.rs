@@ -77,6 +77,10 @@ bugs! {
     RollupIgnoresSubject,
     /// A stream with the retention `interest` removes a message at its first acknowledgement (STREAM-12).
     InterestEndsAtFirstAck,
+    /// An info counts the delayed messages that a consumer has not reached as waiting.
+    DelayedCountedAsWaiting,
+    /// The query for the last message of each subject ignores the end of its range.
+    LastOfEachIgnoresEnd,
     /// A job that is run at once keeps its delay for the consumers that have not reached it.
     RunNowKeepsDelay,
     /// The scrub hashes only the keys of a replica.

@@ -53,6 +53,7 @@ pub mod serial;
 pub(crate) mod shares;
 pub(crate) mod size;
 pub mod splits;
+pub(crate) mod stream_reads;
 pub mod streams;
 pub mod subjects;
 pub(crate) mod tickets;

@@ -51,7 +51,7 @@ use crate::check::false_alarm::FalseAlarm;
 use crate::check::liveness::{LIVENESS_BOUND, Liveness};
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
-use crate::check::{Violation, require, splits};
+use crate::check::{Violation, require, splits, stream_reads};
 use crate::client::ClientContext;
 use crate::client::record::Record;
 use crate::clock::NodeClock;
@@ -491,6 +491,18 @@ impl World {
                     let hash = checked.map_err(|why| Violation::new("machine invariants", why))?;
                     let revision = lane.revision(shard).unwrap_or_default();
                     observer.machines.sample(shard, node.id, Sample { applied, revision, hash })?;
+                    if scrutiny == CheckLevel::Check
+                        && let Some(machine) =
+                            lane.state_machine(shard).filter(|_| lane.leads(shard))
+                    {
+                        let wall = node.clock.wall(self.fabric.now());
+                        stream_reads::check(
+                            machine,
+                            &node.engine,
+                            wall,
+                            self.shell.mix.first_format(),
+                        )?;
+                    }
                 }
             }
         }

@@ -46,6 +46,16 @@ fn removal_of_a_message_that_a_consumer_wants_is_caught() {
 }
 
 #[test]
+fn info_that_counts_delayed_jobs_as_waiting_is_caught() {
+    is_caught_by(Extra::DeadLetters, InjectedBug::DelayedCountedAsWaiting, &["stream reads"]);
+}
+
+#[test]
+fn last_message_beyond_the_end_of_a_query_is_caught() {
+    is_caught_by(Extra::Removals, InjectedBug::LastOfEachIgnoresEnd, &["stream reads"]);
+}
+
+#[test]
 fn job_that_is_run_at_once_and_stays_delayed_is_caught() {
     is_caught_by(Extra::DeadLetters, InjectedBug::RunNowKeepsDelay, &["dead letters"]);
 }

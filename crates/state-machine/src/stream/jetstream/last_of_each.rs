@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use atoll_api::pull_op::matches;
 use atoll_api::pull_query::{LAST_OF_EACH_MAX, Scanned, Seen};
-use atoll_base::{Code, Timestamp};
+use atoll_base::{Code, Timestamp, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
@@ -89,7 +89,7 @@ impl StreamState {
         let mut looks_back = self.may_have_expired_out_of_order(now);
         for (subject, summary) in all {
             let mut last = Some(summary.last);
-            if summary.last >= before {
+            if summary.last >= before && !injected_bug!(LastOfEachIgnoresEnd) {
                 let range = summary.first..before;
                 last = lookup.offsets(&subject, range, Direction::Backward).next().transpose()?;
             }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use atoll_api::{ConsumerInfo, StreamStatus};
-use atoll_base::Failure;
+use atoll_base::{Failure, injected_bug};
 use atoll_storage::{Direction, Engine};
 use bytes::Bytes;
 
@@ -48,7 +48,8 @@ impl StateMachine {
     ) -> Result<StreamStatus, Failure> {
         let stream = self.streams.live(name)?;
         let mut status = self.stream_status(name)?;
-        let has_delays = stream.delayed_until > now.earliest;
+        let has_delays =
+            stream.delayed_until > now.earliest && !injected_bug!(DelayedCountedAsWaiting);
         let skips_end = stream.added.gaps_end.max(stream.added.redriven_end);
         let uncertain_end = if has_delays { stream.next } else { skips_end };
         let consumers = status.info.consumers.iter_mut();
