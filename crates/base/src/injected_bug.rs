@@ -83,6 +83,8 @@ bugs! {
     LastOfEachIgnoresEnd,
     /// A job that is run at once keeps its delay for the consumers that have not reached it.
     RunNowKeepsDelay,
+    /// A message of a pull consumer that was reported as used up stays open.
+    ReportedMessageKept,
     /// The scrub hashes only the keys of a replica.
     ScrubIgnoresValues,
     /// The scrub hashes a view that is behind the marker (SCRUB-1).

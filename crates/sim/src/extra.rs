@@ -48,6 +48,8 @@ extras! {
     DeadLetters = "dead-letters", 10;
     /// A stream of JetStream removes messages by rollups, limits, purges, time and retention.
     Removals = "removals", 10;
+    /// Pull consumers of every kind get delayed messages, and report those that are used up.
+    PullConsumers = "pull-consumers", 10;
     /// The scrub compares replicas, and in the end repairs one that was changed.
     Scrub = "scrub", 15;
     /// A user fills its share of a shard's locks.

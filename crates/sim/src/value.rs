@@ -38,6 +38,8 @@ pub const FENCED_FROM: u32 = 6_010;
 pub const REDRIVEN_FROM: u32 = 10_000;
 /// Names of streams whose messages JetStream removes begin here.
 pub const REMOVED_FROM: u32 = 20_000;
+/// Names of streams with pull consumers of every kind begin here.
+pub const PULLED_FROM: u32 = 25_000;
 /// Names of semaphores that count against a user's share begin here.
 pub const SHARED_FROM: u32 = 30_000;
 

@@ -40,6 +40,7 @@ pub mod order;
 mod pages;
 pub(crate) mod placement;
 pub mod progress;
+pub(crate) mod pull_consumers;
 pub mod pulling;
 pub mod ranges;
 pub mod reads;

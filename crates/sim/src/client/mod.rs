@@ -10,7 +10,8 @@
 //!
 //! The optional parts of a run add [`ticket_user`] (outcomes of transactions), [`scrubber`] and
 //! [`long_deleter`], and these workloads of a [`sequential`] client: [`semaphore_user`],
-//! [`fenced_writer`], [`redriver`] (dead letters), [`remover`] (JetStream) and [`share_user`].
+//! [`fenced_writer`], [`redriver`] (dead letters), [`remover`] and [`pull_user`] (JetStream), and
+//! [`share_user`].
 
 pub(crate) mod account_group;
 mod account_lists;
@@ -35,6 +36,7 @@ pub(crate) mod operator;
 mod pages;
 mod past_reader;
 pub(crate) mod prober;
+pub(crate) mod pull_user;
 pub(crate) mod puller;
 pub(crate) mod range_user;
 pub(crate) mod range_watcher;

@@ -23,6 +23,7 @@ use crate::client::long_deleter::{LongDeleter, STEP_KEYS};
 use crate::client::one_shots::OneShots;
 use crate::client::operator::Operator;
 use crate::client::prober::Prober;
+use crate::client::pull_user::PullUser;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
@@ -207,6 +208,10 @@ impl Agents {
         }
         if let Some((number, rng)) = shell.mix.leaderless.and_then(|_| part(Extra::LongDeletes)) {
             self.extras.push(Box::new(LongDeleter::new(number, rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::PullConsumers) {
+            let workload = PullUser::new(any_group(&mut rng), 0, rng.fork());
+            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
         }
     }
 

@@ -61,6 +61,11 @@ fn job_that_is_run_at_once_and_stays_delayed_is_caught() {
 }
 
 #[test]
+fn reported_message_that_stays_open_is_caught() {
+    is_caught_by(Extra::PullConsumers, InjectedBug::ReportedMessageKept, &["pull consumers"]);
+}
+
+#[test]
 fn scrub_that_reports_healthy_replicas_is_caught() {
     is_caught_by(Extra::Scrub, InjectedBug::ScrubIgnoresMarker, &["scrub: SCRUB-1"]);
 }

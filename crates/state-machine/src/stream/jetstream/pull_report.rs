@@ -9,7 +9,7 @@
 
 use atoll_api::pull_op::{REPORT_WAIT_MS, REPORTED_MAX};
 use atoll_api::pull_query::PullResponse;
-use atoll_base::Timestamp;
+use atoll_base::{Timestamp, injected_bug};
 
 use super::pull::{Names, check_count};
 use super::pull_state::REPORTED;
@@ -36,7 +36,7 @@ impl StreamState {
                 found.sent(offset).filter(|(due, ..)| pull.exhausted.contains(&(*due, offset)));
             let Some((_, sequence, deliveries)) = sent else { continue };
             let found = self.consumer_mut(names)?;
-            match keeps_them {
+            match keeps_them || injected_bug!(ReportedMessageKept) {
                 true => found.replace(offset, Open::sent(REPORTED, sequence, deliveries)),
                 false => found.settle(offset),
             }
