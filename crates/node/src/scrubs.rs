@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::{BatchReader, KeyRange};
-use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, ShardId, Time, injected_bug};
+use atoll_base::{
+    Code, Entry, EntryKind, Failure, KeyspaceId, LogIndex, ShardId, Time, injected_bug,
+};
+use atoll_cluster::Descriptor;
 use atoll_cluster::scrub::ScrubPosition;
 use atoll_state_machine::VersionStore;
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
@@ -27,6 +30,7 @@ pub(crate) struct Scrubs {
 /// The hash of one view of a replica: the sum of the hashes of its pairs.
 pub(crate) struct ReplicaHash {
     pub(crate) shard: ShardId,
+    keyspace: KeyspaceId,
     pub(crate) range: KeyRange,
     pub(crate) at: ScrubPosition,
     reader: SpanReader,
@@ -43,14 +47,16 @@ pub(crate) struct ReplicaHash {
 impl ReplicaHash {
     /// The engine must have all that the replica has applied.
     pub(crate) fn new(
-        (shard, range): (ShardId, KeyRange),
+        descriptor: &Descriptor,
+        range: KeyRange,
         at: ScrubPosition,
         spans: Vec<TreeSpan>,
         turn: &TurnContext,
     ) -> Self {
         let (reader, replaced) = (SpanReader::new(turn.engine.view(), spans), BTreeSet::new());
         Self {
-            shard,
+            shard: descriptor.shard,
+            keyspace: descriptor.keyspace,
             range,
             at,
             reader,
@@ -83,6 +89,12 @@ impl ReplicaHash {
 impl Scrubs {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.replicas.values().map(|it| it.0).chain(self.files.values().map(|it| it.0)).min()
+    }
+
+    /// Ends the hashes of a dropped keyspace. Their views may lose its keys, and the hashes of
+    /// healthy replicas would then differ.
+    pub(crate) fn on_keyspace_dropped(&mut self, keyspace: KeyspaceId) {
+        self.replicas.retain(|_, (_, hash)| hash.keyspace != keyspace);
     }
 
     /// Ends `entries` with their first marker, if a check of the shard waits for one.

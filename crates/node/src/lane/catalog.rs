@@ -125,6 +125,7 @@ impl Lane {
             }
             if descriptor.dropped {
                 dropped.insert(descriptor.keyspace);
+                self.turn.scrubs.on_keyspace_dropped(descriptor.keyspace);
             }
             if !self.owns(descriptor.shard) {
                 continue;

@@ -38,7 +38,7 @@ impl LeaderlessReplicas {
         let descriptor = &self.replicas[&shard].descriptor;
         let at = ScrubPosition { updates: state.has.clone(), ..ScrubPosition::default() };
         let spans = vec![shard_span(Tree::Current(descriptor.keyspace), shard)];
-        let mut hash = ReplicaHash::new((shard, descriptor.range()), at, spans, turn);
+        let mut hash = ReplicaHash::new(descriptor, descriptor.range(), at, spans, turn);
         hash.base = Some((store_of(descriptor, state, turn), turn.engine.view()));
         Some(hash)
     }

@@ -19,6 +19,7 @@ mod one_client;
 mod primary_backup;
 mod refused_repeats;
 mod schedules;
+mod scrub;
 mod sessions;
 mod split;
 mod stale;

@@ -159,7 +159,7 @@ impl Replica {
     fn begin_hash(&self, turn: &TurnContext) -> Option<ReplicaHash> {
         let at = ScrubPosition { index: self.state_machine()?.applied(), ..Default::default() };
         let spans = StateMachine::spans(self.shard(), self.held.keyspace, self.key_range());
-        Some(ReplicaHash::new((self.shard(), self.key_range()), at, spans, turn))
+        Some(ReplicaHash::new(&self.descriptor, self.key_range(), at, spans, turn))
     }
 
     fn mark(&mut self, turn: &mut TurnContext) -> Result<ScrubResponse, Failure> {
