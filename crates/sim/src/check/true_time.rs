@@ -133,6 +133,11 @@ impl TrueTime {
         self.was_majority_wrong || self.is_unknown || self.has_slept()
     }
 
+    /// Whether the nodes have slept for this long, or one has started with a wrong time.
+    pub(crate) fn may_have_skipped(&self, length: Duration) -> bool {
+        self.is_unknown || Duration::from_millis(self.slept_ms) >= length
+    }
+
     fn went_back_over(&self, time_ms: u64) -> bool {
         self.setback_to_ms.is_some_and(|it| it <= time_ms + TOLERATED_SKEW_MS)
     }

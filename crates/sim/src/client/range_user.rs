@@ -31,6 +31,8 @@ pub(crate) const USERS: u8 = 4;
 const TTL_MS: u64 = 600;
 /// How long one shard is tried before the key is located again.
 const TIMEOUT: Duration = Duration::from_millis(60);
+/// How long a shard keeps the session of a client that does not write.
+const SESSION_TTL: Duration = Duration::from_secs(3600);
 
 /// The key of a client, and the name of its lock and stream.
 pub(crate) fn key_of(user: u8) -> Bytes {
@@ -41,6 +43,12 @@ pub(crate) fn key_of(user: u8) -> Bytes {
 pub(super) fn locate(key: &[u8], ctx: &ClientContext<'_>) -> Option<Descriptor> {
     let catalog = &ctx.record.catalog;
     catalog.shard_of(catalog.keyspace(SCRATCH)?.record.id, key).cloned()
+}
+
+/// Whether a command was refused because its client may not have written to the shard for an hour.
+fn has_session_aged(failure: &Failure, ctx: &ClientContext<'_>) -> bool {
+    let rest_of_hour = SESSION_TTL.saturating_sub(ctx.fabric.now().since(Time::ZERO));
+    failure.code == Code::SessionExpired && ctx.record.time.may_have_skipped(rest_of_hour)
 }
 
 /// An operation that is retried until it has a result.
@@ -369,7 +377,10 @@ impl Caller for RangeUser {
             {
                 self.on_refusal(&failure, ctx.fabric.now())
             }
-            SlotOutcome::Ended { end: End::Unknown(failure), .. } if is_reply_lost(&failure) => {
+            SlotOutcome::Ended { end: End::Unknown(failure), .. }
+                if is_reply_lost(&failure) || has_session_aged(&failure, ctx) =>
+            {
+                ctx.record.check_forgotten(&failure, ctx.shell);
                 // The client no longer knows the state of its key, so it stops.
                 (self.task, self.has_stopped) = (None, true);
                 Ok(())

@@ -1,6 +1,6 @@
 //! Seeds that reach a case which the other tests don't.
 
-use atoll_sim::{Options, run};
+use atoll_sim::{Extra, Options, run};
 
 /// An optional part would change what the seed reaches.
 fn passes(seed: u64) {
@@ -65,4 +65,12 @@ fn backup_without_state_gets_the_entries_that_a_later_snapshot_needs() {
 #[test]
 fn client_finds_a_leader_whose_removal_was_cancelled() {
     passes(4_420_699);
+}
+
+#[test]
+fn range_user_accepts_that_its_session_has_expired_while_the_nodes_slept() {
+    let names = "pull-consumers,dead-letters,removals,knobs,full-quotas,outages,scrub".split(',');
+    let extras = names.map(|name| Extra::from_name(name).expect("a known part"));
+    let options = Options { extras: Some(extras.collect()), ..Options::new(3_173) };
+    assert_eq!(run(&options).violation, None);
 }
