@@ -214,7 +214,13 @@ impl World {
             timeline.on_fault_end(i, &planned.fault);
         }
         match &planned.fault {
-            fault if fault.affects_links() => self.fabric.network.heal(),
+            fault if fault.affects_links() => {
+                self.fabric.network.heal();
+                // The next cut may begin before an inspection has seen the links work.
+                for running in self.nodes.iter_mut().filter_map(|it| it.running.as_mut()) {
+                    running.cut_off_at = None;
+                }
+            }
             Fault::Storm if !self.is_healed() => {
                 self.fabric.network.use_profile(self.shell.shape.network);
             }
