@@ -17,6 +17,9 @@ use bytes::Bytes;
 use super::{Violation, require};
 
 pub(crate) const CHECKER: &str = "removals";
+/// So many scans in a row may make no progress because open messages fill their pages. The time
+/// must go back before each of them.
+const STALLED_SCANS_MAX: u32 = 3;
 
 /// A pull consumer that gets each message once.
 #[derive(Default, Debug)]
@@ -26,6 +29,8 @@ pub(crate) struct Consumer {
     taken: BTreeMap<u64, bool>,
     /// Where its last scan has stopped.
     resume: u64,
+    /// How many of its last scans have made no progress.
+    stalled_scans: u32,
 }
 
 /// One stream.
@@ -117,6 +122,7 @@ impl StreamModel {
             PullOp::Take { consumer, offsets, .. } => {
                 let taken = &mut self.consumers.entry(consumer.clone()).or_default().taken;
                 let sent = offsets.iter().map(|offset| {
+                    // The wait for an acknowledgement never ends, so no message is sent again.
                     let is_new = taken.insert(*offset, false).is_none();
                     is_new.then_some(Sent { sequence: taken.len() as u64, deliveries: 1 })
                 });
@@ -146,23 +152,28 @@ impl StreamModel {
     }
 
     /// Checks that a scan has found all messages below `resume` that a consumer has yet to take.
-    /// If it has found none of those that are due, it must get further than the last scan. But a
-    /// leader whose clock is behind the last command first offers an open message, which may fill
-    /// the page. The `Take` that follows does not deliver it.
-    pub(crate) fn on_scan(&mut self, consumer: &Bytes, page: &Scanned) -> Result<(), Violation> {
-        let found = &Vec::from_iter(page.fresh.iter().map(|it| it.offset));
-        let resume = page.resume;
+    /// If it has found none of those that are due, it must get further than the last scan.
+    pub(crate) fn on_scan(&mut self, consumer: &Bytes, scanned: &Scanned) -> Result<(), Violation> {
         let consumer = self.consumers.get_mut(consumer).expect("the consumer is created");
+        let offsets = |page: &[Message]| Vec::from_iter(page.iter().map(|it| it.offset));
+        let (found, offered) = (offsets(&scanned.fresh), offsets(&scanned.due));
+        let resume = scanned.resume;
         let last = std::mem::replace(&mut consumer.resume, resume);
-        let Consumer { filter, taken, .. } = consumer;
+        let Consumer { filter, taken, stalled_scans, .. } = consumer;
         let matching = self.kept.iter().filter(|(_, it)| matches(filter, &it.subject));
         let due: Vec<u64> = matching.map(|it| *it.0).filter(|it| !taken.contains_key(it)).collect();
-        let is_complete = due.iter().filter(|it| **it < resume).eq(found);
-        let are_open = page.due.iter().all(|it| taken.get(&it.offset) == Some(&false));
-        let is_empty = found.is_empty() && page.due.is_empty();
-        let has_advanced = !is_empty || due.is_empty() || resume > last;
-        require(is_complete && are_open && has_advanced, CHECKER, || {
-            format!("a scan found {found:?} of {due:?} and stopped at {resume}, the last at {last}")
+        let is_complete = due.iter().filter(|it| **it < resume).eq(&found);
+        let has_advanced = !found.is_empty() || due.is_empty() || resume > last;
+        *stalled_scans = if has_advanced { 0 } else { *stalled_scans + 1 };
+        // Allowed by docs/design/pull-consumers.md: "After the time has gone back, a scan also
+        // offers the open messages that are due first."
+        let stalled_max = if offered.is_empty() { 0 } else { STALLED_SCANS_MAX };
+        let offers_only_open = offered.iter().all(|it| taken.get(it) == Some(&false));
+        require(is_complete && offers_only_open && *stalled_scans <= stalled_max, CHECKER, || {
+            format!(
+                "a scan offered {offered:?} again, found {found:?} of {due:?} and stopped at \
+                 {resume}, the last at {last}"
+            )
         })
     }
 

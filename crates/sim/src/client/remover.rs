@@ -217,9 +217,9 @@ impl Remover {
     }
 
     fn on_scan(&mut self, consumer: Bytes, scanned: &Scanned) -> Result<(), Violation> {
-        let offsets = scanned.due.iter().chain(&scanned.fresh).map(|it| it.offset).collect();
         let model = self.model.as_mut().expect("the stream is created");
         model.on_scan(&consumer, scanned)?;
+        let offsets = scanned.due.iter().chain(&scanned.fresh).map(|it| it.offset).collect();
         let (version, cursor) = (scanned.seen.version, scanned.resume);
         self.planned = Some(PullOp::Take { consumer, version, offsets, cursor });
         Ok(())
