@@ -54,7 +54,8 @@ struct Files {
 }
 
 /// Backs `source` up, restores it and compares both. It applies further entries to `source`.
-pub(crate) fn check(source: &mut Shard, rng: &mut Rng) -> Checked {
+/// The times of a stream's messages may decrease at `decreases_max` places.
+pub(crate) fn check(source: &mut Shard, decreases_max: usize, rng: &mut Rng) -> Checked {
     let range = source.state.key_range().clone();
     let view = source.state.stream_view(&*source.engine, range.clone());
     // A restore changes the times that are in its future, as they are after a wrong clock.
@@ -65,6 +66,9 @@ pub(crate) fn check(source: &mut Shard, rng: &mut Rng) -> Checked {
         }
     }
     let saved = streams(source, time)?;
+    for (name, contents) in &saved {
+        check_times(contents, decreases_max).map_err(|it| format!("stream {name:?}: {it}"))?;
+    }
     // The view must not see this cleanup. A restored shard may remove what it removes.
     clean_up(source, time)?;
     let cleaned = streams(source, time)?;
@@ -108,11 +112,20 @@ pub(crate) fn same<T: PartialEq + Debug>(what: &str, expected: &T, found: &T) ->
     Err(format!("{what} differ: expected {expected:?}, found {found:?}").into())
 }
 
+fn check_times(Contents { messages, .. }: &Contents, decreases_max: usize) -> Checked {
+    let times = Vec::from_iter(messages.values().map(|it| (it.offset, it.appended_at)));
+    let decreases = Vec::from_iter(times.windows(2).filter(|pair| pair[1].1 < pair[0].1));
+    if decreases.len() > decreases_max {
+        return Err(format!("the times of its messages decrease: {decreases:?}").into());
+    }
+    Ok(())
+}
+
 fn compare(saved: &Contents, cleaned: Option<&Contents>, restored: &Contents) -> Checked {
     same("settings", &saved.settings, &restored.settings)?;
     let mut appended_at = Timestamp(0);
     for (offset, message) in &saved.messages {
-        // The times of loaded messages never decrease.
+        // A restore removes the decrease that `check_times` may have allowed.
         appended_at = appended_at.max(message.appended_at);
         let found = restored.messages.get(offset);
         if found.is_some() || cleaned.is_some_and(|it| it.messages.contains_key(offset)) {

@@ -194,7 +194,9 @@ impl StreamState {
         self.consumers.values().map(Consumer::floor).min()
     }
 
-    /// The stamp for a message of this entry. Stamps never decrease within a stream.
+    /// The stamp for a message of this entry. Stamps never decrease within a stream, with one
+    /// exception: after a message of format 2, only the log's clock bounds the last stamp, and a
+    /// correction of the time may have set that clock back. Released formats apply entries so.
     pub(super) fn next_stamp(&self, step: &Step<'_, '_>) -> Timestamp {
         let unknown = if self.first == self.next { step.clock } else { step.log_clock };
         step.clock.max(self.added.newest.unwrap_or(unknown))

@@ -402,6 +402,32 @@ fn restart_changes_nothing_when_only_the_latest_time_goes_back() {
 }
 
 #[test]
+fn read_since_a_time_misses_nothing_after_format_2_has_dated_messages_too_late() {
+    for misdated in 1..8 {
+        let mut shard = Replica::new(MachineLimits::default());
+        let options = StreamOptions::default();
+        shard.succeed(NOW, Op::Stream(StreamOp::Create { stream: NAME, options }));
+        // The true time of each message is `NOW` plus its offset.
+        for offset in 1..=misdated {
+            shard.succeed(NOW + DAY + offset, publish(0));
+        }
+        shard.succeed(NOW + misdated, CORRECT);
+        for offset in misdated + 1..=8 {
+            shard.succeed(NOW + offset, publish(0));
+        }
+        let Replica { state_machine, engine, .. } = &shard;
+        let page = state_machine.messages(engine, (&NAME, None), misdated, (2, u64::MAX)).unwrap();
+        let stamps = Vec::from_iter(page.messages.iter().map(|it| it.appended_at.0));
+        assert_eq!(stamps, [NOW + DAY + misdated, NOW + misdated + 1]);
+        for offset in 1..=8 {
+            let found = state_machine.offset_since(engine, &NAME, Timestamp(NOW + offset)).unwrap();
+            // With inherited times, each of these reads would begin at the first message.
+            assert!([1, offset].contains(&found), "{found} for {offset}, {misdated} misdated");
+        }
+    }
+}
+
+#[test]
 fn dispute_that_ends_without_a_jump_leaves_no_doubt() {
     let mut shard = shard();
     run(&mut shard, NOW + 3000, MAY_BE_BEHIND, &[put()]);

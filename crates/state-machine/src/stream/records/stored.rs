@@ -365,7 +365,8 @@ pub(crate) fn offset_since(
     stream: &StreamState,
     since: Timestamp,
 ) -> Result<u64, MachineError> {
-    // Binary search: timestamps never decrease.
+    // Binary search. Stamps decrease only after messages that are dated too late (`next_stamp`).
+    // The search may skip those, but only if a later message was appended before `since`.
     let (mut low, mut high) = (stream.first, stream.next);
     while low < high {
         let middle = low + (high - low) / 2;
