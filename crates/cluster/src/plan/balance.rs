@@ -6,15 +6,15 @@ use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId, cov_mark};
 use bytes::Bytes;
 
-use super::txn::{compare, puts, unchanged_shard};
+use super::txn::{compare, puts, unchanged, unchanged_shard};
 use super::{SHARDS_MAX, SplitPlan, members, set};
-use crate::catalog::Catalog;
 use crate::catalog::balance::{
     BalanceSettings, KeyspacePolicy, Kind, Move, MoveReason, MoveRecord, NodePolicy, Pin,
     ShardPolicy, Table,
 };
 use crate::catalog::rebalance::{Limits, Step};
 use crate::catalog::replica_goal::ReplicaGoal;
+use crate::catalog::{Catalog, RecordKey};
 use crate::copysets::Copysets;
 use crate::descriptor::{Descriptor, votes};
 use crate::knobs;
@@ -101,7 +101,8 @@ pub fn update_keyspace(
     name: &str,
     change: impl FnOnce(&mut KeyspacePolicy),
 ) -> Planned {
-    let keyspace = &catalog.require_keyspace(name)?.record;
+    let at = catalog.require_keyspace(name)?;
+    let keyspace = &at.record;
     if !super::can_split(name, keyspace.protocol) {
         let text = format!("keyspace {name} keeps its shards");
         return Err(Failure::new(Code::PreconditionFailed, text));
@@ -112,7 +113,13 @@ pub fn update_keyspace(
         let text = format!("{} shards requested, limit {SHARDS_MAX}", new.target_shards);
         return Err(Failure::new(Code::InvalidArgument, text));
     }
-    update(catalog, &catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = new)
+    let table = &catalog.balance().keyspaces;
+    let mut planned = update(catalog, table, keyspace.id.0.into(), |it| *it = new)?;
+    if let Some(txn) = &mut planned {
+        // After a replacement, the name stands for a keyspace with another id.
+        txn.compares.push(unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision)));
+    }
+    Ok(planned)
 }
 
 /// Plans the policy of the shard that a split creates. The balancer merges only what it has split off.

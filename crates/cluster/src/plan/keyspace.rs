@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::shards::{check_room, check_room_in, count_shards, is_temporary};
 use super::spec::{KeyspaceSpec, validate_name};
-use super::txn::{change, compare, no_newer_in};
+use super::txn::{change, compare, no_newer_among, no_newer_in};
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::partitions::Partitions;
@@ -253,11 +253,16 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }
-    // A replaced keyspace may get its first quota meanwhile. One compare serves all keyspaces,
-    // because a restore can fill the transaction.
-    let replaces = names.iter().any(|(_, to)| catalog.keyspace(to).is_some());
-    if replaces && !injected_bug!(ReplacementMissesNewQuota) {
-        txn.compares.push(no_newer_in(catalog, &catalog.balance().quotas));
+    // A replaced keyspace may get a quota or a policy for splits meanwhile. One compare of each
+    // kind serves all keyspaces, because a restore can fill the transaction.
+    let replaced = names.iter().filter_map(|(_, to)| catalog.keyspace(to));
+    let ids = replaced.map(|at| u64::from(at.record.id.0));
+    if let Some((first, last)) = ids.clone().min().zip(ids.max()) {
+        if !injected_bug!(ReplacementMissesNewQuota) {
+            txn.compares.push(no_newer_in(catalog, &catalog.balance().quotas));
+        }
+        // A keyspace that is created meanwhile has a higher id, so its policy does not count.
+        txn.compares.push(no_newer_among(catalog, &catalog.balance().keyspaces, first..last + 1));
     }
     let is_published = |name: &str| is_temporary(name) && names.iter().any(|it| it.0 == name);
     let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();

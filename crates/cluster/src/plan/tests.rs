@@ -468,6 +468,36 @@ fn replacement_is_planned_again_after_a_change_of_a_quota() {
 }
 
 #[test]
+fn split_policy_that_is_set_during_a_replacement_is_not_lost() {
+    let create = |catalog: &Catalog, name| create_keyspace(catalog, &KeyspaceSpec::new(name));
+    let replace = |catalog: &Catalog| rename_keyspaces(catalog, &[("new".into(), "old".into())]);
+    let set_target = |catalog: &Catalog, name, target| {
+        balance::update_keyspace(catalog, name, |it| it.target_shards = target).unwrap().unwrap()
+    };
+    let (mut catalog, mut present) = cluster(3);
+    let mut commit = |catalog: &mut Catalog, txn: &TxnOp| carry_out(catalog, txn, &mut present);
+    for name in ["new", "old"] {
+        let txn = create(&catalog, name).unwrap().txn;
+        assert!(commit(&mut catalog, &txn));
+    }
+    for target in [5, 6] {
+        let replacement = replace(&catalog).unwrap();
+        let change = set_target(&catalog, "old", target);
+        assert!(commit(&mut catalog, &change));
+        assert!(!commit(&mut catalog, &replacement), "{target}");
+    }
+    let replacement = replace(&catalog).unwrap();
+    let late_change = set_target(&catalog, "old", 7);
+    let creation = create(&catalog, "other").unwrap().txn;
+    assert!(commit(&mut catalog, &creation));
+    let other_change = set_target(&catalog, "other", 8);
+    assert!(commit(&mut catalog, &other_change));
+    assert!(commit(&mut catalog, &replacement));
+    assert!(!commit(&mut catalog, &late_change));
+    assert_eq!(Settings::of(&catalog, "old").splits.unwrap().target_shards, 6);
+}
+
+#[test]
 fn drop_is_planned_again_after_a_stream_has_got_subjects() {
     let (mut catalog, mut present) = cluster(3);
     let txn = create_keyspace(&catalog, &KeyspaceSpec::new("a")).unwrap().txn;

@@ -1,5 +1,7 @@
 //! The compare-and-set transactions that plans are made of.
 
+use std::ops::Range;
+
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
 use atoll_base::{KeyspaceId, Revision, ShardId};
 use bytes::Bytes;
@@ -67,9 +69,18 @@ pub(super) fn compare(key: Bytes, revision: Option<Revision>) -> Compare {
 
 /// Holds while no record of the table has been added or changed since this catalog.
 pub(super) fn no_newer_in<T: Kind>(catalog: &Catalog, table: &Table<T>) -> Compare {
+    no_newer_among(catalog, table, 0..u64::MAX)
+}
+
+/// As [`no_newer_in`], for the records with these ids.
+pub(super) fn no_newer_among<T: Kind>(
+    catalog: &Catalog,
+    table: &Table<T>,
+    ids: Range<u64>,
+) -> Compare {
     Compare {
-        key: table.key(0),
-        end: KeyEnd::Until(table.key(u64::MAX)),
+        key: table.key(ids.start),
+        end: KeyEnd::Until(table.key(ids.end)),
         target: CompareTarget::Mod(catalog.revision().next()),
         relation: Relation::Less,
     }
