@@ -37,6 +37,7 @@ mod notable;
 pub(crate) mod observer;
 mod phases;
 mod replica_checks;
+mod rescued_states;
 mod rescues;
 mod sampling;
 
@@ -73,7 +74,7 @@ use half_failures::Lasting;
 use inject::Wait;
 use node::SimNode;
 use observer::Observer;
-use rescues::Rescues;
+use rescued_states::Rescues;
 
 /// The interval between inspections of all nodes.
 const INSPECT_INTERVAL: Duration = Duration::from_millis(100);

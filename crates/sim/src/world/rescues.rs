@@ -4,32 +4,24 @@
 //! every acknowledged write (`docs/backup.md`, "After losing a majority"). Two shards of the result
 //! are then backed up and restored. Nothing here changes the run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_base::{Feature, LogIndex, NodeId, Rng, ShardId, Term, cov_mark};
+use atoll_base::{Feature, LogIndex, NodeId, Rng, ShardId, cov_mark};
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_node::records;
 use atoll_storage::Engine;
 
 use super::log::SimLog;
+use super::rescued_states::Rescues;
 use super::{Phase, SimNode, World, index};
 use crate::check::restores::{self, Checked, lasting_pairs, same};
-use crate::check::{Violation, lookups, require};
+use crate::check::{Violation, lookups};
 use crate::client::trader::START_AMOUNT;
 use crate::value::{TRADED_FROM, decode_value};
 
 /// The mean number of inspections between two rescues.
 const RESCUE_EVERY: u64 = 40;
-
-/// The state of [`Extra::Backups`](crate::Extra::Backups).
-#[derive(Default)]
-pub(super) struct Rescues {
-    /// Set if the run has this part.
-    pub(super) rng: Option<Rng>,
-    /// The hashes of the rescued states, until a replica has applied the same last entry.
-    hashes: BTreeMap<ShardId, ((Term, LogIndex), u64)>,
-}
 
 /// What was read from the copies.
 #[derive(Default)]
@@ -218,26 +210,5 @@ impl World {
         }
         let total = START_AMOUNT * balances.len() as u64;
         same(&format!("sums of {balances:?}"), &total, &balances.iter().sum())
-    }
-}
-
-impl Rescues {
-    /// APPLY-1: a replica that has applied the same entries as a rescued state has the same bytes.
-    fn compare(&mut self, node: &SimNode) -> Result<(), Violation> {
-        let mut compared = Ok(());
-        self.hashes.retain(|shard, (last, hash)| {
-            let mut replicas = node.lanes().filter_map(|lane| lane.state_machine(*shard));
-            let Some(replica) = replicas.find(|it| (it.applied_term(), it.applied()) == *last)
-            else {
-                return true;
-            };
-            cov_mark!("a rescued state was compared with a replica");
-            let found = replica.state_hash(&node.engine).ok();
-            compared = compared.clone().and(require(found == Some(*hash), "rescue", || {
-                format!("shard {shard} at {last:?} differs from the replica on node {}", node.id)
-            }));
-            false
-        });
-        compared
     }
 }
