@@ -72,6 +72,8 @@ pub struct RaftCore {
     pub(crate) recovery: RecoveryProgress,
     /// The term at the start. In later ones, `verified` covers all acknowledgements.
     pub(crate) stored_term: Term,
+    /// The log generation at the start. The disk can't have lost writes of later ones.
+    pub(crate) stored_generation: u64,
     pub(crate) state: StateHealth,
     /// It may lead although its state is lost (`interim`).
     pub(crate) interim: bool,
@@ -181,6 +183,7 @@ impl RaftCore {
             log_is_lost: false,
             recovery: RecoveryProgress::default(),
             stored_term: term,
+            stored_generation: hard_state.log_generation,
             state: StateHealth::Intact,
             interim: false,
             last_contact: None,

@@ -123,7 +123,12 @@ impl RaftCore {
     /// Starts a recovery that keeps the state and the rest of the log. Without a new generation,
     /// the leader would never send the missing entries again.
     pub(crate) fn on_acknowledgement_forgotten(&mut self) {
-        if !self.is_recovering() && !atoll_base::injected_bug!(LostWritesUnnoticed) {
+        // During a recovery, the leader may still count the acknowledgements from before the loss.
+        // That ends with its recovery target. After a restart, the disk may then have lost more.
+        let is_new_loss = !self.is_recovering()
+            || self.recovery.recovery_target.is_some()
+                && self.log_generation == self.stored_generation;
+        if is_new_loss && !atoll_base::injected_bug!(LostWritesUnnoticed) {
             atoll_base::cov_mark!("a follower had forgotten an acknowledgement");
             self.log_loss = LogLoss::Votes;
             self.begin_log_generation();
@@ -163,6 +168,8 @@ impl RaftCore {
         } else if log_generation == self.log_generation && self.recovery.recovery_target.is_none() {
             // Every target for this generation is valid, and the first is the lowest.
             self.recovery.recovery_target = Some(to);
+            // Earlier heartbeats may have counted an earlier generation.
+            self.recovery.counted = LogIndex::ZERO;
             self.maybe_finish_recovery(t);
             self.send_withheld_acks(t);
         }

@@ -114,6 +114,24 @@ fn follower_gets_the_acknowledged_entries_that_its_disk_has_lost() {
 }
 
 #[test]
+fn follower_that_loses_entries_again_during_its_recovery_gets_them() {
+    let mut w = led(&[1, 2, 3]);
+    restart_from_older_copy(&mut w, n(3), |w| {
+        w.propose(n(1), &["a", "b"]);
+        w.settle();
+    });
+    // It stores the beginning of its recovery, but its report is lost.
+    w.cuts.insert((n(3), n(1)));
+    run(&mut w, &[1], 2);
+    assert!(w.core(n(3)).is_recovering());
+    w.cuts.clear();
+    restart_from_older_copy(&mut w, n(3), |w| assert_recovers_from_the_log(w, n(3), 1));
+    run(&mut w, &[1], 10);
+    assert_eq!((w.core(n(3)).log_generation(), w.core(n(3)).log_loss()), (2, LogLoss::None));
+    assert!(w.has_converged());
+}
+
+#[test]
 fn follower_does_not_commit_entries_that_a_lost_write_had_replaced() {
     for (keeps_term, has_writes) in [(false, false), (false, true), (true, true)] {
         let mut w = led(&[1, 2, 3]);
