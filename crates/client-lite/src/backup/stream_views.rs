@@ -282,7 +282,7 @@ impl View {
                 other => return Err(unexpected("a list of consumers", &other)),
             };
             for (mut consumer, pull_info) in page {
-                if may_defer && pull_info.is_none() && consumer.waiting + consumer.delayed > 0 {
+                if may_defer && consumer.waiting + consumer.delayed > 0 {
                     self.add_deferred(name, &mut consumer).await?;
                 }
                 info.consumers.push(consumer);

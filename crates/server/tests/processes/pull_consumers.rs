@@ -124,3 +124,25 @@ async fn pull_consumers_survive_a_split_and_both_kinds_of_backup() {
         assert_eq!(targets.iter().map(|it| &it.stream).collect::<Vec<_>>(), ["orders"]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_keeps_the_delayed_messages_that_a_pull_consumer_has_passed() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = cluster.client(LONG).await.stream("orders");
+    let (options, extras) = (StreamOptions::default(), Extras::default());
+    stream.pull_command(PullOp::Configure { options, extras, creates: true }).await.unwrap();
+    put(&stream, "c", PullOptions { wait_ms: vec![3_600_000], ..PullOptions::default() }).await;
+    let message = NewMessage { subject: "a".into(), delay_ms: 3_600_000, ..NewMessage::default() };
+    let delayed = Conditional { message, ..Conditional::default() };
+    stream.pull_command(PullOp::Publish(vec![delayed])).await.unwrap();
+    publish(&stream, &["b"]).await;
+    let version = scan(&stream, None, LONG).await.unwrap().seen.version;
+    let take = PullOp::Take { consumer: "c".into(), version, offsets: vec![1, 2], cursor: 3 };
+    stream.pull_command(take).await.unwrap();
+
+    let path = cluster.folder().join("backup").display().to_string();
+    done(&cluster, &["backup", "create", &path]).await;
+    done(&cluster, &["backup", "restore", &path, "--replace"]).await;
+    let info = cluster.client(LONG).await.stream("orders").info().await.unwrap();
+    assert_eq!(info.consumers[0].unacknowledged, [1, 2]);
+}

@@ -247,7 +247,7 @@ fn save_consumers(view: &StreamView, name: &Bytes, files: &mut Files, rng: &mut 
     let (mut consumers, mut later) = (Vec::new(), Vec::new());
     for (mut info, pull) in all {
         let consumer = info.name.clone();
-        if !is_older_program && pull.is_none() && info.waiting + info.delayed > 0 {
+        if !is_older_program && info.waiting + info.delayed > 0 {
             info.unacknowledged.extend(pages!(view, Offsets, |last| ViewQuery::Deferred {
                 stream: stream(),
                 consumer: consumer.clone(),
