@@ -246,6 +246,7 @@ pub const ALL: &[&str] = &[
     "exempt: a watcher fell behind the history",
     "exempt: a witness is ahead of the data replicas that work",
     "exempt: a write with one copy was lost with its disk",
+    "exempt: a wrong clock had delayed a job of an old format",
     "exempt: no reachable node knew a keyspace",
     "exempt: sessions and fencing marks outlast a run",
     "exempt: the end of a run waited for the nodes to accept a time",

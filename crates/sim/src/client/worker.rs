@@ -9,9 +9,9 @@ use std::time::Duration;
 use atoll_api::queue_op::{QueueOp, QueueReply};
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
-    Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker,
-    WorkerReport, WorkerState, dead_letters_of,
+    Appended, ConsumerInfo, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage,
+    Op, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep,
+    Worker, WorkerReport, WorkerState, dead_letters_of,
 };
 use atoll_base::{ClientId, Code, Feature, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
@@ -98,6 +98,10 @@ pub(crate) struct StreamUsers {
     has_one_shots: bool,
     /// It is a work stream, whose publishers also delay jobs, cancel them and run them at once.
     has_cancels: bool,
+    /// No later offset was published in format 1 or 2, whose delays never begin again.
+    old_offset_max: u64,
+    /// A job that is run at once before the next audit.
+    late_job: Option<u64>,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     is_read: bool,
@@ -124,6 +128,8 @@ impl StreamUsers {
             repeats: [None; PUBLISHERS],
             created: 0,
             has_cancels: false,
+            old_offset_max: 0,
+            late_job: None,
             members: (0..slots).map(|_| Member::default()).collect(),
             is_settled: false,
             is_read: false,
@@ -200,6 +206,9 @@ impl StreamUsers {
             let delay_ms = if self.has_cancels { 400 * self.rng.below(2) } else { 0 };
             messages.push(NewMessage { body, delay_ms, ..NewMessage::default() });
         }
+        if !ctx.record.formats.oldest.has(Feature::EntryTime) {
+            self.old_offset_max = self.seen[0].published.len() as u64;
+        }
         let body = Self::stream_command(StreamOp::Publish { stream: self.stream(0), messages });
         self.begin(slot, (0, Job::Publish(numbers)), body, ctx);
     }
@@ -254,6 +263,13 @@ impl StreamUsers {
         };
         let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
         let stream = self.stream(self.done);
+        if let Some(offset) = self.late_job.take() {
+            // Allowed by docs/streams.md: "or are wrong when all nodes start, messages are delivered and removed early or late"
+            atoll_base::cov_mark!("exempt: a wrong clock had delayed a job of an old format");
+            let op = QueueOp::RunNow(QueuedJobId::new(None, offset));
+            let body = Self::stream_command(StreamOp::Queue { stream, op });
+            return self.begin(0, (0, Job::Other), body, ctx);
+        }
         let (job, body) = match (self.is_settled, self.is_read) {
             _ if publishes => {
                 return self.requests.set_timer(0, Duration::from_millis(20), ctx);
@@ -267,6 +283,13 @@ impl StreamUsers {
             (true, true) => (Job::ReadDead, read(dead_letters_of(&stream))),
         };
         self.begin(0, (self.done, job), body, ctx);
+    }
+
+    /// The first open job, if all of them are delayed and were published in format 1 or 2.
+    fn old_job(&self, consumer: &ConsumerInfo) -> Option<u64> {
+        let open = &consumer.unacknowledged;
+        let are_old = *open.last()? <= self.old_offset_max;
+        (are_old && consumer.delayed == open.len() as u64).then_some(open[0])
     }
 
     fn work(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
@@ -417,6 +440,9 @@ impl StreamUsers {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
                 ctx.record.time.is_awaited |=
                     status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
+                if ctx.record.time.is_unknown && ctx.has(Feature::QueuedJobs) {
+                    self.late_job = status.info.consumers.first().and_then(|it| self.old_job(it));
+                }
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {
                     let open = consumer.held + consumer.paused + consumer.spent + consumer.delayed;
