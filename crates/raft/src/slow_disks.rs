@@ -40,13 +40,13 @@ impl RaftCore {
         self.catalog_voters = nodes;
     }
 
-    /// How long a change of the in-sync record waits for disks; zero if no majority is reachable.
-    pub(crate) fn catalog_wait(&self) -> Duration {
+    /// How long a change of the in-sync record waits for disks; `None` if no majority is reachable.
+    pub(crate) fn catalog_wait(&self) -> Option<Duration> {
         let up = self.catalog_voters.iter().filter(|node| !self.down.contains(node));
         let mut times: Vec<Duration> = up.map(|node| self.sync_time(*node)).collect();
         times.sort_unstable();
         let slowest_needed = times.get(majority(self.catalog_voters.len()) - 1);
-        slowest_needed.map_or(Duration::ZERO, |time| time.saturating_mul(SYNCS_PER_STEP))
+        slowest_needed.map(|time| time.saturating_mul(SYNCS_PER_STEP))
     }
 
     /// How much longer a step may take because it waits for the disks that the group needs.

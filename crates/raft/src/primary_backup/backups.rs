@@ -92,7 +92,12 @@ impl RaftCore {
     /// been replaced, and steps down so that its clients look for the successor.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
         let pending = self.primary_backup.pending.as_ref();
-        let timeout = || self.failure_timeout() + self.disk_wait().max(self.catalog_wait());
+        let disk_wait = || match self.catalog_wait() {
+            // No disk can help. Its own one would count as the quickest, and delay WATCH-7.
+            None if self.required().any(|node| self.down.contains(&node)) => Duration::ZERO,
+            catalog_wait => self.disk_wait().max(catalog_wait.unwrap_or_default()),
+        };
+        let timeout = || self.failure_timeout() + disk_wait();
         pending.is_some_and(|it| now >= it.since.after(timeout()))
             && self.required().any(|node| self.health(node) == Health::Failed)
     }

@@ -129,3 +129,14 @@ fn primary_waits_for_the_catalog_only_if_its_majority_needs_a_slow_disk() {
         assert!(!cluster.nodes[&primary].lane.leads(SHARD));
     }
 }
+
+#[test]
+fn primary_that_is_cut_off_does_not_wait_for_its_own_disk() {
+    let (mut cluster, [primary, others @ ..]) = start(2, 1);
+    with_sync_times(&mut cluster, &[(primary, SECOND)]);
+    cluster.cut.insert(primary);
+    let losses = others.map(|node| Input::PeerLiveness { node, alive: false });
+    cluster.nodes.get_mut(&primary).unwrap().inputs.extend(losses);
+    cluster.run(3 * SECOND);
+    assert!(!cluster.nodes[&primary].lane.leads(SHARD));
+}
