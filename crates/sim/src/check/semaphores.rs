@@ -37,8 +37,8 @@ pub(crate) struct LockModel {
     arriving: Option<AcquireOp>,
     tokens: BTreeMap<u64, Token>,
     last_token: Token,
-    /// The requests that were taken out by a cancel, a lower limit or the end of their session,
-    /// and the errors with which their waits end.
+    /// The requests that were taken out by a release, a cancel, a lower limit or the end of their
+    /// session, and the errors with which their waits end.
     removed: BTreeMap<u64, Code>,
 }
 
@@ -155,7 +155,10 @@ impl LockModel {
                 };
                 match op {
                     LockOp::Proclaim { value, .. } => self.holders[at].value = value.clone(),
-                    _ => drop(self.holders.remove(at)),
+                    // A guessed token may be that of a holder whose call still waits.
+                    _ => {
+                        self.removed.insert(self.holders.remove(at).claim.request, Code::NotFound);
+                    }
                 }
                 Expected::Done
             }
