@@ -248,6 +248,7 @@ pub const ALL: &[&str] = &[
     "exempt: a write with one copy was lost with its disk",
     "exempt: a wrong clock had delayed a job of an old format",
     "exempt: no reachable node knew a keyspace",
+    "exempt: no reachable node knew a split or a merge",
     "exempt: sessions and fencing marks outlast a run",
     "exempt: the end of a run waited for the nodes to accept a time",
     "exempt: the operator kept a voter that damage relies on",

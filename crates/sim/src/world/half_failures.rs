@@ -125,6 +125,11 @@ impl World {
                 cov_mark!("exempt: a merge waits for the catalog");
                 false
             }
+            _ if has_missed_reshape(client_map, shard.shard, &statuses) => {
+                // Allowed by docs/design/sharding.md: "nothing, because only the catalog tells where the keys are"
+                cov_mark!("exempt: no reachable node knew a split or a merge");
+                false
+            }
             Protocol::Raft => checker.must_serve(&group(shard.shard, false)),
             Protocol::PrimaryBackup => group(shard.shard, false).must_serve_without_catalog(),
         };
@@ -140,6 +145,14 @@ impl World {
 
 fn is_merging(shard: &Descriptor) -> bool {
     matches!(shard.merge, Some(Merge::Closing { .. } | Merge::Absorbing { .. }))
+}
+
+/// Whether the map is from before a split or a merge that the shard has applied. A replica whose
+/// descriptor is as old as the map still serves the keys that it holds.
+fn has_missed_reshape(map: &Catalog, shard: ShardId, statuses: &[ReplicaStatus]) -> bool {
+    let mut replicas = statuses.iter().filter(|it| it.shard == shard);
+    let known = map.live_shard(shard);
+    replicas.any(|it| known.is_none_or(|known| known.epoch < it.shape_epoch.min(it.epoch)))
 }
 
 /// Whether this is a replica of the leaderless shard that has its data, and is a voter.
