@@ -159,15 +159,6 @@ pub fn with_pin(catalog: &Catalog, shard: ShardId, pin: Pin, txn: Option<TxnOp>)
     Some(txn)
 }
 
-/// Plans to restore the pin that a shard had before a failed change.
-///
-/// # Errors
-/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
-#[deprecated = "merges no longer pin shards"]
-pub fn restore_pin(catalog: &Catalog, shard: ShardId, pin: Pin) -> Planned {
-    update(catalog, &catalog.balance().shards, shard.0, |it| it.pin = it.pin.min(pin))
-}
-
 /// Plans to remove a batch of pins.
 #[must_use]
 pub fn unpin(catalog: &Catalog) -> Option<TxnOp> {
