@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use crate::lanes::{Cluster, DATA, SECOND};
-use atoll_api::Write;
-use atoll_base::{NodeId, ShardId, VersionVector};
+use atoll_api::{Command, Op, PutOp, Write};
+use atoll_base::{Code, NodeId, ShardId, VersionVector};
 use atoll_cluster::plan::{KeyspaceSpec, members};
 use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, Protocol, RequestBody, plan};
 use atoll_node::Maintenance;
@@ -192,4 +192,20 @@ fn replica_whose_log_was_lost_with_the_engine_does_not_vote() {
     cluster.start(TWO);
     assert_rebuilt(&mut cluster, DATA);
     assert_eq!(cluster.get(DATA, "a").unwrap(), "1");
+}
+
+#[test]
+fn write_that_the_engine_refuses_is_not_acknowledged_and_returns_from_the_log() {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    cluster.put(DATA, "key", "old");
+    let node = cluster.leader(DATA);
+    cluster.nodes[&node].engine.fill_disk();
+    let put = Op::Put(PutOp { key: "key".into(), value: "new".into(), ..PutOp::default() });
+    let answer = cluster.ask(node, DATA, RequestBody::Command(Command::anonymous(put)));
+    assert_eq!(answer.unwrap_err().code, Code::Indeterminate);
+    assert!(cluster.nodes[&node].lane.trouble(DATA).unwrap().contains("engine write failed"));
+    cluster.nodes[&node].engine.free_disk();
+    cluster.crash(node);
+    cluster.start(node);
+    assert_eq!(cluster.get(DATA, "key"), Some("new".into()));
 }
