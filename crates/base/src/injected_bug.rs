@@ -321,6 +321,10 @@ bugs! {
     QueueMemberPartlyAllowed,
     /// A node takes the whole rate of a quota, whatever the other nodes use.
     DemandOfOthersIgnored,
+    /// A node that restarts forgets that a keyspace was at its byte quota.
+    FullKeyspaceForgotten,
+    /// An acknowledgement goes to the first partition of its stream.
+    AckToFirstPartition,
 
     /// A leader switches its shard to the newest rules before the cluster is upgraded.
     RulesBeforeUpgrade,

@@ -142,6 +142,8 @@ impl Partitions {
             | StreamStep::Nak { delivery, .. }
             | StreamStep::Fail { delivery, .. } => {
                 let (token, partition) = token_and_partition(delivery.token);
+                let partition =
+                    if atoll_base::injected_bug!(AckToFirstPartition) { 0 } else { partition };
                 delivery.stream = self.name_of(&delivery.stream, partition);
                 delivery.token = token;
             }

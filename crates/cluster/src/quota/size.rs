@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{Failure, Retry, Time};
+use atoll_base::{Failure, Retry, Time, injected_bug};
 
 use super::cost::Adds;
 use crate::usage::StoredSize;
@@ -71,7 +71,8 @@ impl ByteLimit {
 
     /// Assumes at least `bytes` until all shards are measured, or else `until`.
     pub(super) fn recall(&mut self, bytes: u64, until: Time, now: Time) {
-        self.recalled = (now < until).then_some((bytes, until));
+        self.recalled =
+            (now < until && !injected_bug!(FullKeyspaceForgotten)).then_some((bytes, until));
     }
 
     /// Takes the sizes of all shards; `None` for one that was never measured (QUOTA-4).

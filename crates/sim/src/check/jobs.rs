@@ -3,11 +3,12 @@
 //!
 //! Source: JOB-1 to JOB-4 of `atoll_cluster::job`.
 
-use atoll_cluster::job::{JobState, Phase};
+use atoll_cluster::job::{JobState, Phase, Task};
 
 use super::Violation;
 
 /// Checks one change of a job. `output` lists the map tasks whose pairs are in each published part.
+/// Each result must add 1 to the counters.
 ///
 /// # Errors
 /// When the change breaks an invariant, which the violation names.
@@ -26,6 +27,11 @@ pub fn check(before: &JobState, after: &JobState, output: Option<&[u32]>) -> Res
     let expected = maps.repeat(after.record.reduces().max(1) as usize);
     if output.is_some_and(|output| output != expected) {
         return violation(format!("JOB-3: the output is {output:?}, not {expected:?}"));
+    }
+    let (progress, counted) = ([after.map_progress(), after.reduce_progress()], after.counters());
+    let done = progress[0].0 + progress[1].0 + u32::from(after.done.contains_key(&Task::Collect));
+    if done as usize != after.done.len() || counted.values().sum::<i64>() != i64::from(done) {
+        return violation(format!("JOB-1: {progress:?} and {counted:?} for {:?}", after.done));
     }
     let pending = after.pending_maps().chain(after.pending_reduces()).next();
     if to == Phase::Done && (output.is_none() || pending.is_some()) {

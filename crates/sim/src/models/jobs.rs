@@ -5,20 +5,22 @@
 //! attempts, disks lose results, programs fail and users cancel. Then the faults stop, and the job
 //! must finish.
 
+mod input;
+
 use std::collections::BTreeMap;
 
-use atoll_api::{Command, Event, KeyRange, LeaseOp, Op, Reply, TxnOp, TxnStep};
+use atoll_api::{Command, Event, EventKind, KeyRange, LeaseOp, Op, PutOp, Reply, TxnOp, TxnStep};
 use atoll_base::{LeaseId, NodeId, Rng, ShardId, Time, Timestamp};
 use atoll_cluster::job::plan::{self, Outcome};
 use atoll_cluster::job::{
-    ClaimRecord, DoneRecord, FailRecord, Fit, JobId, JobRecord, JobState, Jobs, Phase,
-    ResultLocation, Step, Task, choose,
+    ClaimRecord, DoneRecord, FailRecord, Fit, JobId, JobInput, JobRecord, JobState, Jobs, Phase,
+    ResultLocation, Step, Task, check_write, choose,
 };
 use atoll_job::{Job, PartSummary};
 use atoll_storage::MemEngine;
 
 use super::shard::Shard;
-use crate::check::{self, Violation};
+use crate::check::{self, Violation, require};
 
 const JOB: JobId = JobId(1);
 const SLOTS: usize = 2;
@@ -87,7 +89,7 @@ struct World {
 pub fn run_job(seed: u64, bug: Option<JobBug>) -> Result<Phase, Violation> {
     let mut world = World::new(seed, bug);
     let record = random_job(&mut world.rng);
-    world.apply(Op::Txn(plan::submit(JOB, &record)))?;
+    world.submit(record)?;
     while !world.job().record.phase.is_final() {
         if world.step == STEPS_MAX {
             let what = format!("liveness: the job still waits for {:?}", world.job().runnable());
@@ -96,7 +98,8 @@ pub fn run_job(seed: u64, bug: Option<JobBug>) -> Result<Phase, Violation> {
         world.step()?;
     }
     (0..STEPS_AFTER_END).try_for_each(|_| world.step())?;
-    Ok(world.job().record.phase)
+    let phase = world.job().record.phase;
+    world.remove().map(|()| phase)
 }
 
 fn random_job(rng: &mut Rng) -> JobRecord {
@@ -131,6 +134,36 @@ impl World {
             output: None,
             rng,
         }
+    }
+
+    /// Submits the job as a client does. Nothing runs before all pages of its input are stored.
+    fn submit(&mut self, mut record: JobRecord) -> Result<(), Violation> {
+        let (input, number) = (input::random_input(&mut self.rng)?, plan::take_number(None).1);
+        let mut commits = vec![self.apply(Op::Txn(number.clone()))?, self.apply(Op::Txn(number))?];
+        let bytes = input.encode();
+        record.pages = bytes.len().div_ceil(40) as u32;
+        for (number, page) in (0..).zip(bytes.chunks(40)) {
+            let (key, value) = (plan::page_key(JOB, number), bytes.slice_ref(page));
+            self.apply(Op::Put(PutOp { key, value, ..PutOp::default() }))?;
+            commits.push(self.apply(Op::Txn(plan::submit(JOB, &record)))?);
+        }
+        let pages = self.events.iter().filter_map(|event| match &event.kind {
+            EventKind::Put(it) if event.key.starts_with(b"input/") => Some(it.value.to_vec()),
+            _ => None,
+        });
+        let read = JobInput::decode(pages.flatten().collect()).ok();
+        let is_right = commits[0] && !commits[1..commits.len() - 1].contains(&true);
+        require(is_right && read == Some(input), "jobs", || format!("{commits:?} store {read:?}"))
+    }
+
+    /// Removes the finished job, after which only the last number stays.
+    fn remove(&mut self) -> Result<(), Violation> {
+        let is_due = !self.newest.is_active() && self.newest.outdated(0) == [JOB];
+        self.apply(Op::Txn(plan::remove((JOB, self.job()))))?;
+        let mut keys = BTreeMap::from_iter(self.events.iter().map(|it| (&it.key, &it.kind)));
+        keys.retain(|key, kind| matches!(kind, EventKind::Put(_)) && *key != plan::NEXT_KEY);
+        let is_gone = keys.is_empty() && self.newest.get(JOB).is_none();
+        require(is_due && is_gone, "jobs", || format!("the removal leaves {keys:?}"))
     }
 
     fn job(&self) -> &JobState {
@@ -305,6 +338,11 @@ impl World {
 
     /// Applies a command and checks the change. True for a transaction whose compares held.
     fn apply(&mut self, mut op: Op) -> Result<bool, Violation> {
+        require(check_write(&op).is_ok(), "jobs", || format!("the leader refuses {op:?}"))?;
+        if let Op::Txn(txn) = &op {
+            let blind = Op::Txn(TxnOp { compares: Vec::new(), ..txn.clone() });
+            require(check_write(&blind).is_err(), "jobs", || format!("{blind:?} is accepted"))?;
+        }
         if let (Op::Txn(txn), Some(bug)) = (&mut op, self.bug) {
             inject(bug, txn);
         }
@@ -314,8 +352,8 @@ impl World {
             self.newest.apply(&event, Time::ZERO).expect("plans write valid records");
             self.events.push(event);
         }
-        if let Some(before) = before {
-            check::jobs::check(&before, self.job(), self.output.as_deref())?;
+        if let Some((before, after)) = before.zip(self.newest.get(JOB)) {
+            check::jobs::check(&before, after, self.output.as_deref())?;
         }
         Ok(matches!(reply, Reply::Txn { succeeded: true, .. }))
     }
@@ -335,7 +373,7 @@ fn inject(bug: JobBug, txn: &mut TxnOp) {
 fn done(ClaimRecord { node, attempt }: ClaimRecord) -> Outcome {
     let keys = ["a", "b", "c", "d"].map(|key| (key.into(), 10)).to_vec();
     let part = PartSummary { bytes: 40, lines: 4 };
-    let (counters, skipped, log) = Default::default();
+    let (counters, (skipped, log)) = (vec![("tasks,done".into(), 1)], Default::default());
     Outcome::Done(DoneRecord { node, attempt, millis: 100, part, keys, counters, skipped, log })
 }
 

@@ -4,6 +4,8 @@
 //! nodes restart. Then the shares settle, and the admitted requests are counted: together they use
 //! the rate and no more, and each node gets its load or at least an equal share (QUOTA-2).
 
+mod bytes;
+
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{Epoch, Rng, ShardId, Time};
 use atoll_cluster::quota::{Limiter, QuotaReport};
@@ -33,8 +35,10 @@ pub fn run_quotas(seed: u64, injected_bug: Option<InjectedBug>) -> Result<(), Vi
     let nodes = NODES.map(|_| Node::start(&catalog, Time::ZERO));
     let mut world = World { catalog, nodes, limit, ticks: 0 };
     let result = (0..2).try_for_each(|_| world.run_phase(&mut rng));
+    let result = result.map_err(|what| format!("at a rate of {limit}, {what}"));
+    let result = result.and_then(|()| bytes::run(&mut rng));
     inject(None);
-    result.map_err(|what| Violation::new("quotas", format!("at a rate of {limit}, {what}")))
+    result.map_err(|what| Violation::new("quotas", what))
 }
 
 struct World {

@@ -19,6 +19,7 @@ fn checkers_catch_injected_bugs() {
     for (bug, checker) in [
         (InjectedBug::ReplacementMissesNewQuota, "catalog"),
         (InjectedBug::DropMissesNewSubjects, "catalog"),
+        (InjectedBug::AckToFirstPartition, "catalog"),
         (InjectedBug::SecondBranchUnchecked, "permissions"),
         (InjectedBug::QueueMemberPartlyAllowed, "permissions"),
     ] {

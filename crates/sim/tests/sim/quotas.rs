@@ -1,4 +1,4 @@
-//! The model of a rate quota: seeds pass, and the checker catches an injected bug.
+//! The model of quotas: seeds pass, and the checker catches injected bugs.
 
 use atoll_sim::quotas::run_quotas;
 
@@ -12,7 +12,10 @@ fn nodes_share_a_rate_fairly() {
 /// With `--features injected-bugs`.
 #[cfg(feature = "injected-bugs")]
 #[test]
-fn checker_catches_a_node_that_ignores_the_others() {
-    let bug = atoll_base::injected_bug::InjectedBug::DemandOfOthersIgnored;
-    crate::pinned::search(&format!("{bug:?}"), 100, |seed| run_quotas(seed, Some(bug)).err());
+fn checker_catches_injected_bugs() {
+    use atoll_base::injected_bug::InjectedBug;
+
+    for bug in [InjectedBug::DemandOfOthersIgnored, InjectedBug::FullKeyspaceForgotten] {
+        crate::pinned::search(&format!("{bug:?}"), 100, |seed| run_quotas(seed, Some(bug)).err());
+    }
 }

@@ -36,7 +36,7 @@ pub(super) struct Keyspace {
     min_in_sync: Option<u32>,
     quota: Quota,
     /// The shards of each partitioned stream, and whether the stream is visible.
-    partitioned: BTreeMap<Bytes, (usize, bool)>,
+    pub(super) partitioned: BTreeMap<Bytes, (usize, bool)>,
 }
 
 impl Reference {
