@@ -9,9 +9,10 @@ mod subjects;
 
 use std::fmt::Debug;
 
-use atoll_api::Message;
 use atoll_api::control_op::ScheduleRange;
+use atoll_api::{Message, dead_letters_of};
 use atoll_base::{ClusterFormat, Code, Failure, Feature, Timestamp};
+use atoll_node::Lane;
 use atoll_state_machine::StateMachine;
 use atoll_state_machine::stream::Now;
 use atoll_storage::Engine;
@@ -60,6 +61,19 @@ pub(crate) fn check(
         }
     }
     Ok(())
+}
+
+/// The metrics of a lane have only streams that it leads, with their messages and dead letters.
+pub(crate) fn check_reports(lane: &Lane, wall: Timestamp) -> Result<(), Violation> {
+    lane.streams(wall).iter().try_for_each(|report| {
+        let own = lane.ranges().filter(|it| it.1 == report.keyspace && lane.leads(it.0));
+        let is_right = own.filter_map(|it| lane.state_machine(it.0)).any(|machine| {
+            let count = |name| machine.stream_status(name).map(|it| it.messages).ok();
+            count(&report.name) == Some(report.messages)
+                && count(&dead_letters_of(&report.name)).unwrap_or(0) == report.dead_letters
+        });
+        require(is_right, CHECKER, || format!("no shard has the stream of {report:?}"))
+    })
 }
 
 impl Reads<'_> {

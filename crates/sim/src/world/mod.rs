@@ -460,6 +460,7 @@ impl World {
     fn inspect_nodes(&mut self, scrutiny: CheckLevel) -> Result<(), Violation> {
         if scrutiny != CheckLevel::Glance {
             self.leaderless_vectors()?;
+            self.validate_groups();
         }
         self.check_watches()?;
         for node in &self.nodes {
@@ -474,6 +475,9 @@ impl World {
             ranges::check(node.id, held.collect())?;
             node.check_links()?;
             for lane in node.lanes() {
+                if scrutiny == CheckLevel::Check {
+                    stream_reads::check_reports(lane, node.clock.wall(self.fabric.now()))?;
+                }
                 for (shard, applied, is_sound) in lane.conditions() {
                     require(is_sound, "assertions", || {
                         let why = lane.trouble(shard).unwrap_or_default();

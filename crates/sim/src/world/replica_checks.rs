@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, ShardId};
 use atoll_node::Lane;
-use atoll_raft::RaftCore;
+use atoll_raft::{RaftCore, validate_group};
 
 use super::{SimNode, World, index};
 use crate::check::{Violation, require};
@@ -37,6 +37,16 @@ impl World {
             })?;
         }
         Ok(())
+    }
+
+    /// RAFT-1, RAFT-3 and RAFT-4 between the cores of each shard that have lost nothing.
+    pub(super) fn validate_groups(&self) {
+        let mut all = Vec::from_iter(self.nodes.iter().flat_map(cores));
+        all.retain(|(.., core)| self.shell.mix.is_ordinary && !core.is_recovering());
+        all.sort_by_key(|(shard, ..)| *shard);
+        for group in all.chunk_by(|a, b| a.0 == b.0) {
+            validate_group(&Vec::from_iter(group.iter().map(|(.., core)| *core)));
+        }
     }
 
     /// WATCH-7: a node that is cut off keeps no watch of a shard that may change elsewhere.
