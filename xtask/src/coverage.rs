@@ -20,6 +20,8 @@ use report::Report;
 /// For each file, how many of its lines the runs have missed.
 const RECORD: &str = "crates/sim/coverage.txt";
 const SCRIPTS: &str = "crates/sim/testscripts";
+/// As in the test of a script: not every seed reaches what the script is about.
+const SCRIPT_SEEDS: u64 = 5;
 const MODELS: [&str; 6] = ["cache", "catalog", "jobs", "quotas", "subjects", "transactions"];
 /// The number of whole clusters in a batch. A smaller batch is not compared with the record.
 const SEEDS: u64 = 400;
@@ -111,7 +113,7 @@ fn batch(root: &Path, first: u64, count: u64) -> Result<Vec<String>> {
         add(&format!("only={model}"), count);
     }
     for script in root.join(SCRIPTS).read_dir()? {
-        add(&format!("script={SCRIPTS}/{}", script?.file_name().display()), 1);
+        add(&format!("script={SCRIPTS}/{}", script?.file_name().display()), SCRIPT_SEEDS);
     }
     Ok(all)
 }
