@@ -344,6 +344,7 @@ impl RaftCore {
         self.handover.after = t.now.after(self.config.election_timeout_min);
         self.handover.failed.clear();
         self.handover.failures = 0;
+        self.handover.paused = None;
         self.heartbeat_deadline = Some(self.next_heartbeat(t.now));
         // Entries of earlier terms commit only through an entry of this term (thesis 3.6.2).
         self.append_own(t, EntryKind::Empty, vec![Bytes::new()], Vec::new());

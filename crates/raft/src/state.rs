@@ -45,6 +45,9 @@ pub(crate) struct Handover {
     /// A target that has repeatedly not taken over although it had the whole log. Until that time, its
     /// priority is no reason for another try.
     pub(crate) declined_by: Option<NodeId>,
+    /// The target of the last transfer that timed out, if it had failed before, and the end of the
+    /// pause after that.
+    pub(crate) paused: Option<(NodeId, Time)>,
 }
 
 /// A leadership transfer in progress.

@@ -18,12 +18,21 @@ use crate::state::Transfer;
 /// After a transfer has timed out, a voter that is behind gets no other for 16 election timeouts.
 /// That doubles with each further one, up to 512.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+/// The election timeouts for which [`RaftCore::is_transfer_paused`] holds.
+const PAUSE_TIMEOUTS: u32 = 4;
 
 impl RaftCore {
     /// Whether a leadership transfer is in progress.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    /// Whether a transfer to `target` has just timed out again. A driver that repeats transfers must
+    /// wait for that long, because the leader refuses proposals during each.
+    #[must_use]
+    pub fn is_transfer_paused(&self, target: NodeId, now: Time) -> bool {
+        self.handover.paused.is_some_and(|(node, end)| node == target && now < end)
     }
 
     /// Ranks these nodes below all others as leaders, whatever their priorities, until the next
@@ -94,6 +103,8 @@ impl RaftCore {
             self.counters.transfers_timed_out += 1;
             let is_repeated = !self.handover.failed.insert(target);
             self.handover.declined_by = (is_repeated && sent_timeout_now).then_some(target);
+            let pause_end = t.now.after(self.config.election_timeout_min * PAUSE_TIMEOUTS);
+            self.handover.paused = is_repeated.then_some((target, pause_end));
             // Each attempt refuses proposals for an election timeout.
             self.handover.failures = (self.handover.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
             let pause = self.config.election_timeout_min * (8 << self.handover.failures);

@@ -420,7 +420,8 @@ fn plan_transfer(evidence: &Evidence<'_>, desired: &Membership) -> Step {
         target.priorities = [(to, 1)].into();
         return Step::Change(target);
     }
-    if core.is_transferring() {
+    // A backup can't take over while the catalog has no majority, and the shard must still serve.
+    if core.is_transferring() || core.is_transfer_paused(to, evidence.now) {
         return Step::Wait(format!("a leadership transfer to node {to}"));
     }
     atoll_base::cov_mark!("a leader transferred leadership before its removal");

@@ -94,6 +94,30 @@ fn every_step_can_be_repeated() {
 }
 
 #[test]
+fn removed_leader_takes_writes_while_no_successor_takes_over() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.settle(DATA);
+    let leader = cluster.leader(DATA);
+    cluster.loses = Box::new(|_, _, message| {
+        let PeerBody::Raft(raft) = &message.body else { return false };
+        matches!(raft.body, Body::TimeoutNow)
+    });
+    cluster.change(|c| members::remove(c, DATA, leader));
+    cluster.run(5 * SECOND);
+    let put = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
+    let put = RequestBody::Command(Command::anonymous(put));
+    let mut taken = 0;
+    for _ in 0..100 {
+        taken += u32::from(cluster.ask(leader, DATA, put.clone()).is_ok());
+        cluster.run(SECOND / 10);
+    }
+    assert!((50..100).contains(&taken), "the leader took {taken} of 100 writes");
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.settle(DATA);
+    assert_eq!(cluster.status(leader, DATA).state, "removed");
+}
+
+#[test]
 fn removed_leader_transfers_leadership_first() {
     for shard in [DATA, ShardId::SYSTEM] {
         let mut cluster = Cluster::new(3, Maintenance::default());
