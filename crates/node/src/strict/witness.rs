@@ -39,6 +39,8 @@ impl Replica {
             matches!(self.condition, ReplicaState::Serving(_)) && !turn.is_disk_hanging();
         // It may have been removed and added again as a witness, and then gets only heartbeats.
         serves &= self.peer_epoch <= self.descriptor.epoch.next();
+        // After a restart, the node's catalog may lack a removal that the stored descriptor has.
+        serves &= self.leads() || self.descriptor.role_of(node).is_some();
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
         }

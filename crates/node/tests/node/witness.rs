@@ -230,12 +230,25 @@ fn a_witness_that_is_removed_leaves_nothing_behind() {
 /// A node fetches the catalog from others only while its own replica reports no leader.
 #[test]
 fn catalog_voter_that_missed_its_return_as_a_witness_reports_no_leader() {
+    miss_return_as_a_witness(false);
+}
+
+/// After a restart, the node's catalog may be older than the descriptor that its replica has stored.
+#[test]
+fn catalog_voter_that_knows_only_of_its_removal_reports_no_leader() {
+    miss_return_as_a_witness(true);
+}
+
+fn miss_return_as_a_witness(knows_of_removal: bool) {
     let shard = ShardId::SYSTEM;
     let mut cluster = Cluster::new(3, Maintenance::default());
     cluster.settle(shard);
     cluster.cut.insert(WITNESS);
     cluster.change(|c| members::remove(c, shard, WITNESS));
     cluster.settle(shard);
+    if knows_of_removal {
+        cluster.describe(WITNESS, vec![cluster.descriptor(shard)]);
+    }
     cluster.change(|c| members::add(c, shard, WITNESS, Role::Witness));
 
     // Only a heartbeat reaches the node, so its log does not tell it of either change.
@@ -245,13 +258,15 @@ fn catalog_voter_that_missed_its_return_as_a_witness_reports_no_leader() {
             && matches!(raft.body, Body::Heartbeat { .. })
             && (to, message.shard) == (WITNESS, shard)
         {
-            sender.send(Input::Peer { from, messages: vec![message.clone()] }).unwrap();
+            sender
+                .send(Input::Peer { from, messages: vec![message.clone()] })
+                .expect("the test listens");
         }
         false
     });
     cluster.run(2 * SECOND);
-    let heartbeat = heartbeats.try_iter().last().unwrap();
-    cluster.nodes.get_mut(&WITNESS).unwrap().inputs.push(heartbeat);
+    let heartbeat = heartbeats.try_iter().last().expect("the leader sends heartbeats");
+    cluster.nodes.get_mut(&WITNESS).expect("the node exists").inputs.push(heartbeat);
     let status = cluster.status(WITNESS, shard);
     assert_eq!(status.leader, Some(cluster.leader(shard)));
     assert_eq!(cluster.nodes[&WITNESS].lane.leader(shard), None);
