@@ -250,6 +250,7 @@ pub const ALL: &[&str] = &[
     "exempt: no reachable node knew a keyspace",
     "exempt: no reachable node knew a split or a merge",
     "exempt: sessions and fencing marks outlast a run",
+    "exempt: the end of a run waited for a replay with a tiny backlog",
     "exempt: the end of a run waited for the nodes to accept a time",
     "exempt: the operator kept a voter that damage relies on",
     "expiries could not be proposed",

@@ -36,6 +36,7 @@ pub(crate) mod node;
 mod notable;
 pub(crate) mod observer;
 mod phases;
+mod replays;
 mod replica_checks;
 mod rescued_states;
 mod rescues;
@@ -143,6 +144,7 @@ pub(crate) struct World {
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
     phase: Phase,
     phase_ends: Time,
+    replays: replays::SlowReplays,
     healed: Time,
     rng: Rng,
     inspections: u64,
@@ -220,6 +222,7 @@ impl World {
             probes: BTreeMap::new(),
             phase: Phase::Safety,
             phase_ends: healed,
+            replays: replays::SlowReplays::default(),
             healed,
             rng,
             inspections: 0,

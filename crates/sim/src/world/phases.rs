@@ -108,6 +108,7 @@ impl World {
         self.follow_leaderless_expiry();
         self.check_times()?;
         self.rescue()?;
+        self.replays.follow(&self.nodes, now);
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
             Phase::Degraded if self.has_served_throughout()? => {
@@ -204,10 +205,12 @@ impl World {
     fn enter(&mut self, phase: Phase) {
         self.phase = phase;
         self.phase_ends = self.fabric.now().after(LIVENESS_BOUND);
+        self.replays.begin_phase(&self.nodes);
     }
 
     fn expect_end(&self, what: &str, now: Time) -> Result<(), Violation> {
-        require(now < self.phase_ends, "liveness", || format!("{what} within {LIVENESS_BOUND:?}"))
+        let has_time = now < self.phase_ends || self.replays.extends_phase(now);
+        require(has_time, "liveness", || format!("{what} within {LIVENESS_BOUND:?}"))
     }
 
     /// Describes what the final checks still wait for.
