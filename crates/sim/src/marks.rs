@@ -204,7 +204,6 @@ pub const ALL: &[&str] = &[
     "entries were written again to let a segment go",
     "exempt: a call waits for a merge",
     "exempt: a cancelled addition kept its voter",
-    "exempt: a change of retention waited for an earlier one",
     "exempt: a change of voters needs a node that failed after its probe",
     "exempt: a change that waited beside a lasting fault was cancelled",
     "exempt: a counter of an old format had no row at zero",

@@ -201,14 +201,6 @@ impl Remover {
                 return model.on_command(&same, &PullReply::Done);
             }
             (StreamOp::DeleteConsumer { consumer, .. }, Ok(_)) => model.delete_consumer(consumer),
-            (StreamOp::Pull { op: op @ PullOp::Configure { extras, .. }, .. }, Err(failure))
-                if failure.code == Code::PreconditionFailed && extras.keep != model.extras.keep =>
-            {
-                // Allowed by docs/jetstream.md: "The retention can't be changed while the stream is
-                // still removing messages after an earlier change."
-                atoll_base::cov_mark!("exempt: a change of retention waited for an earlier one");
-                self.planned = Some(op.clone());
-            }
             (_, other) => {
                 return Err(Violation::new(CHECKER, format!("{op:?} returned {other:?}")));
             }
