@@ -203,8 +203,7 @@ impl Torture {
         client.change_members(id).wait(LONG).remove().await.expect("the node is removed");
     }
 
-    /// Kills a node and deletes its folder, once it is not the only one with any data.
-    async fn wipe(&mut self, node: usize) {
+    async fn wait_until_caught_up(&self) {
         for member in &self.members {
             eventually("all nodes have caught up", LONG, async || {
                 match http_get(&self.cluster.http_address(*member), "/caught-up")? {
@@ -214,6 +213,11 @@ impl Torture {
             })
             .await;
         }
+    }
+
+    /// Kills a node and deletes its folder, once it is not the only one with any data.
+    async fn wipe(&mut self, node: usize) {
+        self.wait_until_caught_up().await;
         self.members.retain(|member| *member != node);
         self.end(node);
         std::fs::remove_dir_all(self.cluster.data(node)).expect("its folder");
@@ -307,6 +311,7 @@ impl Torture {
     }
 
     async fn finish(mut self) {
+        self.wait_until_caught_up().await;
         let mut summary = String::new();
         for (name, count) in &self.tally {
             let _ = write!(summary, "{name} {count}, ");
@@ -314,7 +319,7 @@ impl Torture {
         let Lost { writes, files } = self.lost;
         println!("faults: {summary}{writes} unsynced writes lost in {files} files");
         tokio::join!(self.sizes.finish(), self.workloads.finish(), self.load.finish(&self.client));
-        let check = self.client.check_cluster().no_repair().run().await;
+        let check = self.cluster.client(LONG).await.check_cluster().no_repair().run().await;
         assert_eq!(check.expect("the replicas are compared").findings, []);
         self.cluster.check_sound();
     }

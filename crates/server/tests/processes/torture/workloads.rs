@@ -250,11 +250,12 @@ impl Worker {
         Ok((0..).zip(rows).map(|(n, kv)| (KeyNumber(n), number(&kv.value), kv.version)).collect())
     }
 
-    /// Takes a backup. Three of four are incremental.
+    /// Takes a backup. Three of four are incremental, and no later one is taken until that succeeds.
     async fn back_up(&self, rng: &mut Rng) -> Result<(), Failure> {
         let folder = self.backups.join(format!("backup-{}", rng.next_u64()));
         let mut backup = self.client.backup(&folder).select(KEYSPACES[0].0).select(KEYSPACES[1].0);
-        if let Some(last) = self.history().backups.last().filter(|_| rng.chance(3, 4)) {
+        let count = self.history().backups.len();
+        if let Some(last) = self.history().backups.last().filter(|_| !count.is_multiple_of(4)) {
             backup = backup.after(&last.folder);
         }
         let transfers = self.history().transfers;
