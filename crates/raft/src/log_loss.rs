@@ -125,6 +125,7 @@ impl RaftCore {
     pub(crate) fn on_acknowledgement_forgotten(&mut self) {
         // During a recovery, the leader may still count the acknowledgements from before the loss.
         // That ends with its recovery target. After a restart, the disk may then have lost more.
+        // A heartbeat that the target has overtaken only costs one needless recovery.
         let is_new_loss = !self.is_recovering()
             || self.recovery.recovery_target.is_some()
                 && self.log_generation == self.stored_generation;
