@@ -188,7 +188,7 @@ impl Lane {
     }
 
     /// Returns a leaderless replica's version vector and the hash of its rows, or `None` if it is
-    /// not running. Equal vectors imply equal hashes.
+    /// not running, or may be within a merge or a long delete. Equal vectors imply equal hashes.
     ///
     /// Scans the whole shard: not for production use.
     ///

@@ -255,7 +255,7 @@ impl LeaderlessReplicas {
         Some(reason.clone())
     }
 
-    /// A replica's version vector and the hash of its rows.
+    /// A replica's version vector and the hash of its rows, if these match the vector.
     pub(crate) fn digest(
         &self,
         shard: ShardId,
@@ -263,7 +263,7 @@ impl LeaderlessReplicas {
     ) -> Option<Result<(VersionVector, u64), String>> {
         let Phase::Running(running) = &self.replicas.get(&shard)?.phase else { return None };
         running.group.log.validate();
-        (!running.group.is_paused()).then(|| {
+        (!running.group.is_paused() && !running.is_within_update()).then(|| {
             let digest = running.store.digest(engine).map_err(|error| error.to_string())?;
             Ok((running.group.log.has().clone(), digest))
         })

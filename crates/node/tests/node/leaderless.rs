@@ -209,6 +209,8 @@ fn no_read_sees_a_part_of_a_long_delete_even_after_a_crash() {
         assert!(cluster.round());
     }
     assert_eq!(rows(), 900);
+    let digest = |cluster: &Cluster| cluster.nodes[&node].lane.leaderless_digest(SHARD);
+    assert_eq!(digest(&cluster), None);
     let read = call(&mut cluster, LeaderlessOp::Versions { key: "k999".into() });
     cluster.round();
     assert_eq!(cluster.answer(read).unwrap_err().code, Code::Overloaded);
@@ -216,8 +218,10 @@ fn no_read_sees_a_part_of_a_long_delete_even_after_a_crash() {
     engine.persist().unwrap();
     cluster.crash(node);
     cluster.start(node);
+    assert_eq!(digest(&cluster), None);
     assert_eq!(count_versions(&mut cluster, "k999"), Ok(0));
     assert_eq!(rows(), 0);
+    assert!(digest(&cluster).is_some());
 }
 
 #[test]
