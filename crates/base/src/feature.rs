@@ -358,6 +358,8 @@ features! {
     }
 
     V7 {
+        /// A leaderless replica stores a long delete in its engine until the last step.
+        UnfinishedUpdates = "records of unfinished updates",
     }
 }
 

@@ -50,9 +50,13 @@ pub(super) fn first_phase(
         && (log.first_index() == LogIndex(1) && descriptor.epoch == INITIAL_EPOCH);
     let has_lost_state =
         !is_stored && former(turn.engine.as_ref(), shard).map_err(|e| text_of(&e))?.is_some();
+    let mut unfinished = store.unfinished_update(turn.engine.as_ref()).map_err(|e| text_of(&e))?;
     let checked = match damaged {
         Some(reason) => Err(reason),
         None if is_log_ahead || has_lost_state => Err("its engine lost data".to_owned()),
+        None if unfinished.is_some() && log.last_index() <= applied => {
+            Err("its log lost a delete that had begun".to_owned())
+        }
         None => UpdateLog::check(&log, applied, &has).map_err(|error| error.to_string()),
     };
     let mut records = Vec::new();
@@ -62,8 +66,8 @@ pub(super) fn first_phase(
             return Err(format!("{reason}, and there is no other replica to rebuild it from"));
         }
         tracing::warn!(shard = shard.0, reason, "leaderless replica is rebuilt from its peers");
-        salvage(&log, &mut store, turn)?;
-        let (id, last) = (new_id(shard, turn), log.last_index().max(applied));
+        salvage(&log, unfinished.take(), &mut store, turn)?;
+        let (id, last) = (new_id(shard, turn), log.last_index().max(store.state().applied));
         store.save(&mut turn.applied, |state| {
             (state.lifecycle, state.applied) = (Lifecycle::Rebuilding, last);
             state.id = if injected_bug!(IncarnationKept) { state.id } else { id };
@@ -81,20 +85,32 @@ pub(super) fn first_phase(
         && (descriptor.epoch == INITIAL_EPOCH || applied > LogIndex::ZERO);
     let VersionState { applied, has, .. } = store.state().clone();
     let log = UpdateLog::new(log, checked.unwrap_or_default(), applied, has);
-    let running = Box::new(Running::new(descriptor, store, log, turn));
+    let mut running = Box::new(Running::new(descriptor, store, log, turn));
+    running.stores_next_update = unfinished.is_some();
     Ok(if is_persisted { Phase::Running(running) } else { Phase::Opening(running, records) })
 }
 
-/// Applies the entries that can still be read: some may be on no other replica.
-fn salvage(log: &ShardLog, store: &mut VersionStore, turn: &mut TurnContext) -> Result<(), String> {
+/// Applies the entries that can still be read: some may be on no other replica. `unfinished` is the
+/// engine's copy of the first one, whose steps have already removed rows.
+fn salvage(
+    log: &ShardLog,
+    mut unfinished: Option<Bytes>,
+    store: &mut VersionStore,
+    turn: &mut TurnContext,
+) -> Result<(), String> {
+    let had_unfinished = unfinished.is_some();
     let VersionState { applied, mut has, merge: None, .. } = store.state().clone() else {
         return Ok(());
     };
-    let (mut batch, mut entries) = (store.begin(turn.engine.as_ref()), Vec::new());
+    let read = |index: LogIndex| {
+        let mut entries = Vec::new();
+        log.entries(index, index.next(), 1, &mut entries).ok()?;
+        entries.pop().map(|entry| entry.payload)
+    };
+    let mut batch = store.begin(turn.engine.as_ref());
     let mut index = applied.next();
-    while log.entries(index, index.next(), 1, &mut entries).is_ok()
-        && let Some(entry) = entries.pop()
-        && let Ok(Update { origin, number, before, body }) = Update::decode(entry.payload)
+    while let Some(payload) = unfinished.take().or_else(|| read(index))
+        && let Ok(Update { origin, number, before, body }) = Update::decode(payload)
         && has.covers(&before)
         && !has.has(origin, number)
     {
@@ -104,6 +120,9 @@ fn salvage(log: &ShardLog, store: &mut VersionStore, turn: &mut TurnContext) -> 
         index = index.next();
     }
     turn.applied.append(batch.finish());
+    if had_unfinished {
+        store.set_unfinished_update(&mut turn.applied, None);
+    }
     Ok(())
 }
 

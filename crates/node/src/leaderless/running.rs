@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time, VersionVector};
+use atoll_base::{Epoch, Feature, LogIndex, NodeId, ShardId, Time, VersionVector};
 use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{DeleteSteps, Lifecycle, VersionState};
 use atoll_state_machine::{MachineError, OnDamage, UpdatePlace, VersionStore};
+use bytes::Bytes;
 
 use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
@@ -33,6 +34,8 @@ pub(crate) struct Running {
     /// When updates are applied again after a failed read.
     read_retry_at: Time,
     delete_steps: DeleteSteps,
+    /// Whether the engine has the next update, to complete it if the log loses it.
+    pub(super) stores_next_update: bool,
     /// The first update to replay is not applied yet, and may be a delete that a crash interrupted.
     awaits_replay: bool,
     /// The failed read that has aborted the last batch.
@@ -61,6 +64,7 @@ impl Running {
         Self {
             shard,
             delete_steps: DeleteSteps::default(),
+            stores_next_update: false,
             awaits_replay: !group.log.is_replayed(),
             read_error: None,
             group,
@@ -137,6 +141,8 @@ impl Running {
         }
         self.awaits_replay = false;
         self.read_error = None;
+        let unfinished = entries.get(applied).filter(|_| self.delete_steps.have_begun());
+        let unfinished = unfinished.map(|entry| entry.payload.clone());
         entries.truncate(applied);
         for (number, replaced, bytes) in own {
             self.meter.writes += replaced.len() as u64;
@@ -149,8 +155,24 @@ impl Running {
             *bytes = bytes.saturating_add_signed(growth);
         }
         turn.applied.append(writes);
+        self.record_unfinished(applied > 0, unfinished, turn);
         self.group.applied(turn.now, entries, &mut turn.sink);
         Ok(())
+    }
+
+    /// Keeps the payload of an update in the engine from its first step until it is applied.
+    fn record_unfinished(
+        &mut self,
+        has_advanced: bool,
+        unfinished: Option<Bytes>,
+        turn: &mut TurnContext,
+    ) {
+        let unfinished = unfinished.filter(|_| turn.format.has(Feature::UnfinishedUpdates));
+        let has_changed = if self.stores_next_update { has_advanced } else { unfinished.is_some() };
+        if has_changed {
+            self.stores_next_update = unfinished.is_some();
+            self.store.set_unfinished_update(&mut turn.applied, unfinished);
+        }
     }
 
     /// Whether the rows may show a part of a long delete, so that they must not be read.

@@ -78,41 +78,57 @@ impl OfflineCluster {
 }
 
 impl Stored<VersionStore> {
-    /// An only copy leaves out the updates that need a damaged table. Other replicas must not: a
-    /// merge would take the writes of such an update as deleted.
+    /// Begins with the engine's copy of a long delete, since the log may have lost that entry.
     fn replay(
         &mut self,
         descriptor: &Descriptor,
         data: &NodeData,
         lost: &mut Vec<String>,
     ) -> Result<(), Cause> {
+        if let Some(payload) = self.state.unfinished_update(&*self.engine)? {
+            let mut writes = self.apply_next(descriptor, payload, lost)?;
+            self.state.set_unfinished_update(&mut writes, None);
+            self.engine.write(writes)?;
+        }
         loop {
             let entries = data.entries_after(descriptor.shard, self.state.state().applied)?;
             if entries.is_empty() {
                 return Ok(());
             }
             for entry in entries {
-                let Update { origin, number, before, body } = Update::decode(entry.payload)?;
-                let (has, index) = (&self.state.state().has, entry.index);
-                if !has.covers(&before) || has.has(origin, number) {
-                    return Err(format!("entry {index} does not continue its rows").into());
-                }
-                let mut batch = self.state.begin(&*self.engine);
-                let mut writes = WriteBatch::new();
-                match batch.apply(UpdatePlace { index, origin, number, before: &before }, body) {
-                    Ok(_) => writes = batch.finish(),
-                    Err(error) if error.is_table_damage() && descriptor.members.len() == 1 => {
-                        batch.abort();
-                        lost.push(format!("the writes in entry {index}: {}", text_of(&error)));
-                        self.state.save(&mut writes, |state| {
-                            state.applied = index;
-                            state.has.advance(origin, number);
-                        });
-                    }
-                    Err(error) => return Err(error.into()),
-                }
+                let writes = self.apply_next(descriptor, entry.payload, lost)?;
                 self.engine.write(writes)?;
             }
+        }
+    }
+
+    /// An only copy leaves out the updates that need a damaged table. Other replicas must not: a
+    /// merge would take the writes of such an update as deleted.
+    fn apply_next(
+        &mut self,
+        descriptor: &Descriptor,
+        payload: Bytes,
+        lost: &mut Vec<String>,
+    ) -> Result<WriteBatch, Cause> {
+        let Update { origin, number, before, body } = Update::decode(payload)?;
+        let (has, index) = (&self.state.state().has, self.state.state().applied.next());
+        if !has.covers(&before) || has.has(origin, number) {
+            return Err(format!("entry {index} does not continue its rows").into());
+        }
+        let mut batch = self.state.begin(&*self.engine);
+        match batch.apply(UpdatePlace { index, origin, number, before: &before }, body) {
+            Ok(_) => Ok(batch.finish()),
+            Err(error) if error.is_table_damage() && descriptor.members.len() == 1 => {
+                batch.abort();
+                lost.push(format!("the writes in entry {index}: {}", text_of(&error)));
+                let mut writes = WriteBatch::new();
+                self.state.save(&mut writes, |state| {
+                    state.applied = index;
+                    state.has.advance(origin, number);
+                });
+                Ok(writes)
+            }
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -18,6 +18,8 @@ use atoll_storage::{Direction, Engine, Tree};
 
 use crate::lanes::{Cluster, SECOND};
 
+mod unfinished_update;
+
 const SHARD: ShardId = ShardId(3);
 const HOUR_MS: u64 = 3_600_000;
 

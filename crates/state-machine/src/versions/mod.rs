@@ -51,7 +51,7 @@ use crate::limits::MachineLimits;
 use crate::metered::Meter;
 use crate::overlay::{or_placeholder, with_placeholders};
 use counter::Counter;
-use state::state_key;
+use state::{state_key, unfinished_key};
 
 /// Stamps count parts of a millisecond, so that updates in one millisecond differ.
 const STAMPS_PER_MS_BITS: u32 = 16;
@@ -115,6 +115,19 @@ impl VersionStore {
     pub fn save(&mut self, batch: &mut WriteBatch, change: impl FnOnce(&mut VersionState)) {
         change(&mut self.state);
         batch.put(Tree::Meta, state_key(self.shard), self.state.encode());
+    }
+
+    /// The payload of the entry after the applied one, if it was stored with its [steps](DeleteSteps).
+    ///
+    /// # Errors
+    /// [`MachineError`] when the engine can't be read.
+    pub fn unfinished_update(&self, engine: &dyn Engine) -> Result<Option<Bytes>, MachineError> {
+        engine.get(Tree::Meta, &unfinished_key(self.shard)).map_err(|e| self.engine(e))
+    }
+
+    /// Stores that payload in the batch of a step, or removes it in the batch of the update.
+    pub fn set_unfinished_update(&self, batch: &mut WriteBatch, payload: Option<Bytes>) {
+        batch.set(Tree::Meta, unfinished_key(self.shard), payload);
     }
 
     /// Returns the stamp for a new update: the wall clock, raised above all stamps seen. So clocks

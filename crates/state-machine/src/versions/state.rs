@@ -7,6 +7,8 @@ use bytes::Bytes;
 
 /// The record's tag among those of a shard.
 const TAG: u8 = 64;
+/// The tag of the update whose steps have begun. Since format 7.
+const UNFINISHED_TAG: u8 = 65;
 const VERSION: u8 = 1;
 
 /// The lifecycle state of a replica. The numbers are persisted.
@@ -43,6 +45,10 @@ pub struct VersionState {
 
 pub(super) fn state_key(shard: ShardId) -> Vec<u8> {
     KeyWriter::with_capacity(9).u64(shard.0).u8(TAG).finish()
+}
+
+pub(super) fn unfinished_key(shard: ShardId) -> Vec<u8> {
+    KeyWriter::with_capacity(9).u64(shard.0).u8(UNFINISHED_TAG).finish()
 }
 
 impl VersionState {

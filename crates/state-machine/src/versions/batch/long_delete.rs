@@ -3,6 +3,10 @@
 //! Before the update is applied, *steps* remove most of the versions that it would remove. They don't
 //! advance the applied index, and repeating them changes nothing. So after a crash the log
 //! completes the delete. It stays atomic, provided that nobody reads the rows between the steps.
+//!
+//! The log may lose that entry. So the caller also [stores the update] with the first step.
+//!
+//! [stores the update]: crate::VersionStore::set_unfinished_update
 
 use std::collections::{BTreeMap, BTreeSet};
 
