@@ -12,7 +12,7 @@ use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
 use atoll_api::{
     Command, MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions, StreamUpdate,
 };
-use atoll_base::{Code, Failure, Feature, Rng};
+use atoll_base::{Failure, Feature, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
