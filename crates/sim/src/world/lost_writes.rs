@@ -60,6 +60,8 @@ impl World {
         let path = log_dir().join(format!("{segment:016x}.seg"));
         it.disk.flip_bit(&path, u64::from(offset), 0).expect("the write is in the segment");
         (it.is_damaged, it.has_lost_write) = (true, true);
+        // No intact frame may follow that entry now, so damage to it would be a second lost write.
+        it.old_entry = None;
         for (shard, at, _) in entries {
             self.observer.logs.lose(node, *shard, *at);
         }
