@@ -101,7 +101,17 @@ impl Evidence<'_> {
             return Verdict::Pending;
         }
         let lifetime = self.timeout * (PROBE_TIMEOUTS << probe.repeats.min(PROBE_DOUBLINGS_MAX));
-        if self.now.since(probe.at) <= lifetime { Verdict::Safe } else { Verdict::NeedsProbe }
+        let counts = self.now.since(probe.at) <= lifetime
+            && !voters.iter().any(|node| self.was_removed_after(*node, probe));
+        if counts { Verdict::Safe } else { Verdict::NeedsProbe }
+    }
+
+    /// Such a node returns as a witness, and may have got the probe as a data replica. Only an entry
+    /// without its payload makes it give up its data, which it must do before it votes.
+    fn was_removed_after(&self, node: NodeId, probe: Probe) -> bool {
+        !self.core.membership().contains(node)
+            && probe.index < self.core.membership_index()
+            && self.core.membership_at(probe.index).is_none_or(|it| it.contains(node))
     }
 
     /// The return of these voters may be all that can restore the minimum. But if they stay away,

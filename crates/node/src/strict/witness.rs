@@ -75,11 +75,19 @@ impl Replica {
     /// Rebuilds a data replica that is about to acknowledge entries as a new witness. It would
     /// otherwise get its vote first, and lose it again for the rebuild.
     pub(crate) fn prepare_as_witness(&mut self, message: &Message, turn: &mut TurnContext) {
-        if let Body::Append { entries, .. } = &message.body
-            && matches!(self.condition, ReplicaState::Serving(_))
-            && self.descriptor.role_of(turn.config.node) == Some(Role::Witness)
-            && message.term >= self.group.core().term()
-            && let Some(blank) = entries.iter().find(|entry| is_blank(entry))
+        let Body::Append { prev_index, prev_term, entries, .. } = &message.body else { return };
+        let core = self.group.core();
+        // The descriptor may be old, but a blank entry that enters the log can never be applied.
+        let is_stored = |entry: &Entry| {
+            entry.index > core.commit()
+                && core.term_at(entry.index) != Some(entry.term)
+                && (*prev_index < core.commit() || core.term_at(*prev_index) == Some(*prev_term))
+        };
+        let is_described = || self.descriptor.role_of(turn.config.node) == Some(Role::Witness);
+        if matches!(self.condition, ReplicaState::Serving(_))
+            && message.term >= core.term()
+            && let Some(blank) =
+                entries.iter().find(|it| is_blank(it) && (is_described() || is_stored(it)))
         {
             self.give_up_data(blank.index, turn);
         }

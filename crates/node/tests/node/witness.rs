@@ -11,7 +11,7 @@ use atoll_raft::{Body, Role};
 use atoll_replica::PeerBody;
 use bytes::Bytes;
 
-use crate::lanes::{Cluster, DATA, SECOND};
+use crate::lanes::{Cluster, DATA, Loses, SECOND};
 
 const WITNESS: NodeId = NodeId(3);
 const BOTH: [ShardId; 2] = [ShardId::SYSTEM, DATA];
@@ -224,6 +224,57 @@ fn a_witness_that_is_removed_leaves_nothing_behind() {
     add(&mut cluster, DATA, Role::Witness);
     let gone = cluster.leader(DATA);
     cluster.crash(gone);
+    cluster.put(DATA, "k", "v");
+}
+
+/// A witness that is being rebuilt can't elect a leader, so it must not have a vote yet.
+#[test]
+fn voter_with_an_old_descriptor_gives_up_its_data_before_it_votes_as_a_witness() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.settle(DATA);
+    cluster.loses = keeps_old_catalog(|_| true);
+    cluster.change(|c| members::remove(c, DATA, WITNESS));
+    cluster.settle(DATA);
+    cluster.change(|c| members::add(c, DATA, WITNESS, Role::Witness));
+    assert_rebuilt_without_a_vote(&mut cluster);
+}
+
+/// The probe for its removal has reached it as a data replica.
+#[test]
+fn voter_that_returns_at_once_gives_up_its_data_before_it_votes_as_a_witness() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.settle(DATA);
+    // The removal begins only after both descriptors.
+    cluster.loses = Box::new(|_, to, message| {
+        matches!(&message.body, PeerBody::Raft(raft) if matches!(raft.body, Body::Append { .. }))
+            && (to == WITNESS || message.shard == DATA)
+    });
+    cluster.change(|c| members::remove(c, DATA, WITNESS));
+    cluster.change(|c| members::add(c, DATA, WITNESS, Role::Witness));
+    assert_rebuilt_without_a_vote(&mut cluster);
+}
+
+/// Keeps new descriptors from node 3, and also these messages of the data shard.
+fn keeps_old_catalog(is_lost: fn(&Body) -> bool) -> Loses {
+    Box::new(move |_, to, message| match &message.body {
+        PeerBody::Raft(raft) if to == WITNESS && message.shard == DATA => is_lost(&raft.body),
+        PeerBody::Raft(raft) => to == WITNESS && matches!(raft.body, Body::Append { .. }),
+        _ => false,
+    })
+}
+
+fn assert_rebuilt_without_a_vote(cluster: &mut Cluster) {
+    cluster.loses = keeps_old_catalog(|body| matches!(body, Body::Snapshot { .. }));
+    cluster.run(5 * SECOND);
+    let leader = cluster.leader(DATA);
+    let core = |node| cluster.nodes[&node].lane.core(DATA).expect("the node has a replica");
+    assert!(core(WITNESS).is_recovering());
+    assert!(!core(leader).membership().is_voter(WITNESS), "it votes while it is rebuilt");
+
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.settle(DATA);
+    assert_eq!(cluster.status(WITNESS, DATA).state, "witness");
+    cluster.crash(leader);
     cluster.put(DATA, "k", "v");
 }
 
