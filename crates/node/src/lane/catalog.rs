@@ -284,10 +284,17 @@ impl Lane {
         // A log can't be replayed without the initial range, which only the first descriptor has.
         let lacks_start = is_empty
             && start_of_log == LogIndex::ZERO
-            && left.is_none()
             && !is_recorded
             && initial.members.is_empty();
-        let is_uninitialized = lacks_start || group.core().membership().members.is_empty();
+        let is_uninitialized =
+            lacks_start && left.is_none() || group.core().membership().members.is_empty();
+        // Power failed after the deletion of its state, and before that of its log.
+        let is_deleted =
+            lacks_start && !is_uninitialized && matches!(condition, ReplicaState::Serving(_));
+        if is_deleted {
+            let reason = "its data was deleted after its removal".to_owned();
+            condition = ReplicaState::Rebuilding { reason };
+        }
         // A replica with state from before its log keeps that reason: it is not new.
         if is_uninitialized && (is_empty || !is_behind) {
             atoll_base::cov_mark!("a new replica waits for its first snapshot");
@@ -300,7 +307,8 @@ impl Lane {
             _ if is_uninitialized || log_state == LogState::Lost || may_be_lost => LogLoss::Votes,
             StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
         };
-        let votes = missed_start || kept_votes || only_state_lost && !is_uninitialized;
+        let votes =
+            missed_start || kept_votes || is_deleted || only_state_lost && !is_uninitialized;
         let input = match condition {
             ReplicaState::Rebuilding { .. } if votes => Input::StateLost,
             ReplicaState::Rebuilding { .. } => Input::Damaged(forgot),

@@ -383,6 +383,31 @@ fn retirement_is_acknowledged_only_when_durable() {
     retire(&mut cluster, DATA, node, confirmed);
 }
 
+/// Its first range is deleted too, so a replay would give another state if the shard was split.
+#[test]
+fn replica_whose_log_outlives_its_deletion_does_not_replay_it() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.put(DATA, "k", "v");
+    cluster.join(4);
+    add(&mut cluster, DATA, FOUR);
+    let node = others(&mut cluster, DATA)[0];
+    let confirmed = remove(&mut cluster, DATA, node);
+    cluster.run(SECOND);
+    cluster.stalled.insert(node);
+    cluster.call(node, DATA, RequestBody::Retire(confirmed));
+    cluster.run(SECOND);
+    atoll_storage::Engine::persist(&cluster.nodes[&node].engine).unwrap();
+    cluster.crash(node);
+    cluster.stalled.clear();
+    cluster.start(node);
+    cluster.run(SECOND);
+    assert!(cluster.has_replica(node, DATA));
+    assert_eq!(cluster.nodes[&node].lane.revision(DATA), None);
+    add(&mut cluster, DATA, node);
+    cluster.put(DATA, "later", "v");
+    cluster.assert_equal(DATA);
+}
+
 #[test]
 fn retire_before_descriptor_leaves_no_state() {
     let mut cluster = Cluster::new(3, Maintenance::default());
