@@ -74,6 +74,19 @@ fn delayed_messages_arrive_when_due_also_after_a_restart() {
     assert!(matches!(reply, Reply::Failed(failure) if failure.code == Code::InvalidArgument));
 }
 
+/// Otherwise the leader would propose empty entries without end once the message is due.
+#[test]
+fn no_cleanup_is_due_after_the_last_stream_is_deleted() {
+    let mut replica = with_worker(false);
+    publish(&mut replica, "", 900, 1);
+    assert_eq!(replica.state_machine.next_stream_cleaning(), Some(Timestamp(1000)));
+    replica.run(200, Command::anonymous(Op::Stream(StreamOp::Delete { stream: NAME })));
+    for time in [200, 200, 200, 1000] {
+        replica.apply(&[replica.entry(time, &[])]);
+    }
+    assert_eq!(replica.state_machine.next_stream_cleaning(), None);
+}
+
 #[test]
 fn many_delayed_messages_block_no_others_and_replicas_agree() {
     let [mut steady, mut restarted] = [(); 2].map(|()| {

@@ -88,6 +88,10 @@ impl StreamTable {
 
     /// Returns the log time by which the leader must propose an entry for cleanup to continue.
     pub(crate) fn next_cleaning(&self) -> Option<Timestamp> {
+        // Without streams no cleanup runs, so none would remove what a deleted stream has left here.
+        if self.streams.is_empty() {
+            return None;
+        }
         if !self.removable.is_empty() || self.has_more_spent {
             return Some(Timestamp(0));
         }
