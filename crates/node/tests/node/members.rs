@@ -1,8 +1,8 @@
 //! Membership changes: join, promotion, removal, retirement and rejoining.
 
-use atoll_api::{Command, Op, PutOp};
+use atoll_api::{Command, Op, PutOp, TxnOp, TxnStep};
 use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time};
-use atoll_cluster::plan::members;
+use atoll_cluster::plan::{self, members};
 use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::Maintenance;
 use atoll_raft::{Body, Role};
@@ -383,28 +383,32 @@ fn retirement_is_acknowledged_only_when_durable() {
     retire(&mut cluster, DATA, node, confirmed);
 }
 
-/// Its first range is deleted too, so a replay would give another state if the shard was split.
 #[test]
-fn replica_whose_log_outlives_its_deletion_does_not_replay_it() {
+fn replica_that_returns_within_its_deletion_does_not_replay_its_log_with_a_later_range() {
     let mut cluster = Cluster::new(3, Maintenance::default());
-    cluster.put(DATA, "k", "v");
-    cluster.join(4);
-    add(&mut cluster, DATA, FOUR);
+    let then = vec![TxnStep::put("a", "1"), TxnStep::put("z", "1")];
+    let both = Command::anonymous(Op::Txn(TxnOp { then, ..TxnOp::default() }));
+    cluster.ask_leader(DATA, &RequestBody::Command(both)).unwrap();
+    cluster.settle(DATA);
+    cluster.change(|it| Ok(plan::split(it, "default", &"m".into())?.map(|plan| plan.txn)));
+    cluster.settle(ShardId(3));
+    cluster.change(|it| plan::finish_split(it, ShardId(3)));
     let node = others(&mut cluster, DATA)[0];
     let confirmed = remove(&mut cluster, DATA, node);
     cluster.run(SECOND);
+    // The engine stores the deletion, but the log does not.
     cluster.stalled.insert(node);
     cluster.call(node, DATA, RequestBody::Retire(confirmed));
     cluster.run(SECOND);
-    atoll_storage::Engine::persist(&cluster.nodes[&node].engine).unwrap();
+    cluster.persist(node);
     cluster.crash(node);
     cluster.stalled.clear();
     cluster.start(node);
     cluster.run(SECOND);
-    assert!(cluster.has_replica(node, DATA));
-    assert_eq!(cluster.nodes[&node].lane.revision(DATA), None);
     add(&mut cluster, DATA, node);
-    cluster.put(DATA, "later", "v");
+    let leader = cluster.leader(DATA);
+    cluster.ask(leader, DATA, RequestBody::Transfer(node)).unwrap();
+    assert_eq!(cluster.get(DATA, "a").as_deref(), Some(&b"1"[..]));
     cluster.assert_equal(DATA);
 }
 
