@@ -264,8 +264,7 @@ impl StreamUsers {
         let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
         let stream = self.stream(self.done);
         if let Some(offset) = self.late_job.take() {
-            // Allowed by docs/design/clocks.md: "Formats 1 and 2 did not record when a delay began,
-            // so their delays end late instead of beginning again."
+            // Allowed by docs/streams.md: "or are wrong when all nodes start, messages are delivered and removed early or late"
             atoll_base::cov_mark!("exempt: a wrong clock had delayed a job of an old format");
             let op = QueueOp::RunNow(QueuedJobId::new(None, offset));
             let body = Self::stream_command(StreamOp::Queue { stream, op });
@@ -441,7 +440,7 @@ impl StreamUsers {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
                 ctx.record.time.is_awaited |=
                     status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
-                if ctx.record.time.has_jumped() && ctx.has(Feature::QueuedJobs) {
+                if ctx.record.time.is_unknown && ctx.has(Feature::QueuedJobs) {
                     self.late_job = status.info.consumers.first().and_then(|it| self.old_job(it));
                 }
                 // Without a consumer nothing was delivered yet.
