@@ -13,9 +13,7 @@ use crate::counters::FormatRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::intent::IntentTable;
-use crate::keys;
-use crate::knobs;
-use crate::kv::{ChangeWriter, KvBatch, Stop, TxnTimes};
+use crate::kv::{ChangeWriter, KvBatch, TxnTimes};
 use crate::lock::LockTable;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Overlay;
@@ -24,7 +22,10 @@ use crate::session::{Admission, BUCKET_CLIENTS_MAX, SessionTable};
 use crate::shape::AppliedSplit;
 use crate::shares::with_share;
 use crate::state_machine::StateMachine;
+use crate::step::Step;
+use crate::stop::Stop;
 use crate::stream::StreamTable;
+use crate::{keys, knobs};
 
 /// Applies entries and collects their writes. Reads see the batch's own writes.
 pub struct ApplyBatch<'a> {
@@ -412,4 +413,28 @@ fn is_elsewhere(reply: &Reply) -> bool {
 pub(crate) fn bypasses_session(step: &IntentOp) -> bool {
     matches!(step, IntentOp::Outcome { .. } | IntentOp::OutcomeFor { .. })
         || (matches!(step, IntentOp::Prepare { .. }) && injected_bug!(PrepareRepeated))
+}
+
+impl<'a> ApplyBatch<'a> {
+    /// Borrows the lock table, the stream table and the context for commands on them.
+    pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
+        let kv = &mut self.kv;
+        let clock =
+            if kv.counters.rules.has(Feature::EntryTime) { kv.stamp } else { kv.state.clock };
+        let step = Step {
+            scope: &kv.scope,
+            limits: &kv.limits,
+            leases: &kv.leases,
+            locked: self.intents.resources(),
+            counters: &mut kv.counters,
+            overlay: &mut kv.overlay,
+            effects: &mut self.effects,
+            term: self.term,
+            clock,
+            expiry_time: Timestamp(clock.0.saturating_sub(kv.earlier_ms)),
+            log_clock: kv.state.clock,
+            creator: kv.user.clone(),
+        };
+        (&mut self.locks, &mut self.streams, step)
+    }
 }

@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use crate::error::damaged;
 use crate::keys::Scope;
-use crate::kv::{Stop, check_covers, holds_in_range, read_current};
+use crate::kv::{check_covers, holds_in_range, read_current};
 use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
 use crate::state_machine::StateMachine;
+use crate::stop::Stop;
 
 impl StateMachine {
     /// Whether all conditions hold now.

@@ -39,7 +39,7 @@ mod keys;
 pub mod knobs;
 mod kv;
 mod lease;
-mod lease_names;
+
 mod limits;
 mod load;
 mod lock;
@@ -57,6 +57,8 @@ mod size_change;
 pub mod snapshot;
 mod state;
 pub mod state_machine;
+mod step;
+mod stop;
 pub mod stream;
 pub mod versions;
 pub mod watch;

@@ -19,8 +19,8 @@ use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
 use crate::keys;
-use crate::kv::{Stop, refuse};
 use crate::lease::attached_cost;
+use crate::stop::{Stop, refuse};
 
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {

@@ -1,12 +1,11 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
 use atoll_api::refusal::lock_lost;
-use atoll_api::resource::Resource;
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
-    LockRequestState, Op, Reply, StepTarget, StreamOp, Target, Token, TxnOp, ValidTokens,
+    LockRequestState, Op, Reply, StepTarget, Target, Token, TxnOp, ValidTokens,
 };
-use atoll_base::{Code, EntryKind, Failure, Feature, LeaseId, Revision, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, LeaseId, Revision, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
@@ -15,57 +14,15 @@ use crate::effect::Effect;
 use crate::error::{MachineError, damaged};
 use crate::keys::{borrowed, parse_attached_key};
 use crate::knobs;
-use crate::kv::{Stop, check_covers};
+use crate::kv::check_covers;
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
-use crate::lock::{LockTable, MarkScans, Step, Touched};
+use crate::lock::{MarkScans, Touched};
 use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::state_machine::StateMachine;
-use crate::stream::StreamTable;
+use crate::stop::Stop;
 
-impl<'a> ApplyBatch<'a> {
-    /// Borrows the lock table, the stream table and the context for commands on them.
-    pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
-        let kv = &mut self.kv;
-        let clock =
-            if kv.counters.rules.has(Feature::EntryTime) { kv.stamp } else { kv.state.clock };
-        let step = Step {
-            scope: &kv.scope,
-            limits: &kv.limits,
-            leases: &kv.leases,
-            locked: self.intents.resources(),
-            counters: &mut kv.counters,
-            overlay: &mut kv.overlay,
-            effects: &mut self.effects,
-            term: self.term,
-            clock,
-            expiry_time: Timestamp(clock.0.saturating_sub(kv.earlier_ms)),
-            log_clock: kv.state.clock,
-            creator: kv.user.clone(),
-        };
-        (&mut self.locks, &mut self.streams, step)
-    }
-
-    pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
-        self.require_rules_for(&op);
-        let (_, streams, mut step) = self.tables();
-        streams.apply(op, &mut step)
-    }
-
-    /// Runs the stream cleanup that follows every entry.
-    pub(crate) fn clean_streams(&mut self, entry: EntryKind) -> Result<(), MachineError> {
-        if self.kv.counters.rules.has(Feature::EntryTime) && entry != EntryKind::Commands {
-            // The entry has no stamp.
-            return Ok(());
-        }
-        let intents = &self.intents;
-        self.streams.postpone_expiry(intents.has_intents(), |name| {
-            intents.find_held([Resource::Tail(name.clone())]).is_some()
-        });
-        let (_, streams, mut step) = self.tables();
-        streams.clean(&mut step)
-    }
-
+impl ApplyBatch<'_> {
     pub(crate) fn lock(&mut self, op: LockOp) -> Result<Reply, Stop> {
         let (locks, _, mut step) = self.tables();
         Ok(Reply::Lock(locks.apply(op, &mut step)?))
@@ -370,19 +327,6 @@ impl StateMachine {
     #[must_use]
     pub fn claim_place(&self, claim: &LockRequestId) -> LockRequestState {
         self.locks.place(claim)
-    }
-
-    /// Returns the log time at which the leader must propose an empty entry for stream cleanup.
-    #[must_use]
-    pub fn next_stream_cleaning(&self) -> Option<Timestamp> {
-        self.streams.next_cleaning().filter(|_| !self.shape.is_closed)
-    }
-
-    /// The expiry time of the last entry that streams saw. If the wall clock is set to an earlier time,
-    /// the leader must propose an empty entry.
-    #[must_use]
-    pub fn stream_clock(&self) -> Timestamp {
-        self.streams.clock().earliest
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,

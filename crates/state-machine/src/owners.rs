@@ -8,8 +8,8 @@ use atoll_storage::Engine;
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::kv::Stop;
 use crate::state_machine::StateMachine;
+use crate::stop::Stop;
 
 impl ApplyBatch<'_> {
     pub(crate) fn owned_grant(&mut self, op: OwnedGrant) -> Result<Reply, Stop> {

@@ -23,7 +23,7 @@ use crate::expiry::ExpiryIndex;
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
 use crate::knobs;
-use crate::kv::{self, Retention, Segments, Stop};
+use crate::kv::{self, Retention, Segments};
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
@@ -32,6 +32,7 @@ use crate::overlay::{HeadReads, Reads};
 use crate::session::SessionTable;
 use crate::shape::Shape;
 use crate::state::State;
+use crate::stop::Stop;
 use crate::stream::StreamTable;
 
 /// The state machine of one replica of a shard.

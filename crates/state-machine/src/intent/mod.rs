@@ -51,19 +51,21 @@ use atoll_api::{
 use atoll_base::{Code, Failure, Feature, LeaseId, Timestamp, injected_bug};
 use bytes::Bytes;
 
-pub(crate) use self::table::IntentTable;
 use self::table::{Committed, Intent};
-pub use self::usage::INTENT_BYTES_MAX;
 use self::usage::{INTENTS_MAX, RANGE_LOCKS_MAX};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
-use crate::kv::{Stop, check_holds, refuse};
+use crate::kv::check_holds;
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX};
 use crate::shares::with_share;
 use crate::state_machine::StateMachine;
+use crate::stop::{Stop, refuse};
+
+pub(crate) use self::table::IntentTable;
+pub use self::usage::INTENT_BYTES_MAX;
 
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;

@@ -19,10 +19,11 @@ use atoll_storage::engine::ChangeSet;
 use super::read::{Found, read_range, scan_current};
 use super::txn::holds_for;
 use super::write::{KvBatch, next_version};
-use super::{Stop, check_covers, holds_in_range, refuse};
+use super::{check_covers, holds_in_range};
 use crate::knobs;
 use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
 use crate::overlay::Scratch;
+use crate::stop::{Stop, refuse};
 
 /// Bytes of pairs that one transaction may return. A response of that size fits in a message.
 const RETURNED_BYTES_MAX: u64 = 14 << 20;

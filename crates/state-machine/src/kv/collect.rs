@@ -4,10 +4,11 @@ use atoll_api::Reply;
 use atoll_base::{Code, Feature, Revision};
 
 use super::change::{ChangeLog, Position, Segment};
-use super::{ChangeKind, KvBatch, Stop, refuse};
+use super::{ChangeKind, KvBatch};
 use crate::error::MachineError;
 use crate::keys::history_key;
 use crate::own_work::OwnWork;
+use crate::stop::{Stop, refuse};
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {

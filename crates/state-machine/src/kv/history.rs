@@ -3,11 +3,12 @@
 use atoll_api::{HistoryLimits, HistoryOp, Reply};
 use atoll_base::{Feature, Revision, Timestamp};
 
+use super::KvBatch;
 use super::retention::Span;
-use super::{KvBatch, Stop};
 use crate::knobs;
 use crate::state::State;
 use crate::state_machine::StateMachine;
+use crate::stop::Stop;
 
 /// A span is closed at this age, or at [`knobs::span_bytes`].
 const SPAN_MS: u64 = 1000;

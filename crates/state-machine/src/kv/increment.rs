@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::read::Found;
 use super::write::{Changes, KvBatch, next_version};
-use super::{Stop, refuse};
+use crate::stop::{Stop, refuse};
 
 /// What an increment writes.
 pub(super) struct Sum {

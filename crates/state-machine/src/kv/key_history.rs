@@ -9,12 +9,13 @@ use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::read::read_newest;
-use super::{ChangeLog, Found, Stop, check_holds};
+use super::{ChangeLog, Found, check_holds};
 use crate::error::{MachineError, damaged};
 use crate::keys::{history_key, parse_history_key};
 use crate::knobs;
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
+use crate::stop::Stop;
 
 impl StateMachine {
     /// One page of the readable versions of `key` below revision `before`, the newest first. It

@@ -34,11 +34,12 @@ use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
-use super::{Change, KvBatch, Stop, refuse};
+use super::{Change, KvBatch};
 use crate::doubts::{LEADER_SKEW_MS, TIME_AHEAD_MAX_MS};
 use crate::error::{MachineError, damaged};
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
+use crate::stop::{Stop, refuse};
 
 /// A time that is further ahead of a leader's clock is in the future.
 pub(super) const FUTURE_MS: u64 = 60_000;

@@ -7,8 +7,8 @@ use atoll_storage::engine::ChangeSet;
 use super::increment::Sum;
 use super::read::read_range;
 use super::write::{KvBatch, next_version};
-use super::{Stop, refuse};
 use crate::overlay::Scratch;
+use crate::stop::{Stop, refuse};
 
 impl KvBatch<'_> {
     /// Each step sees those before it. Results of steps on streams are left for the caller to fill.

@@ -9,12 +9,13 @@ use atoll_storage::engine::{Scan, is_placeholder, known_part};
 use atoll_storage::{Direction, EngineError};
 use bytes::Bytes;
 
-use super::{Stop, check_covers};
+use super::check_covers;
 use crate::error::MachineError;
 use crate::keys::{Scope, Span, borrowed, history_key, parse_history_key};
 use crate::knobs;
 use crate::limits::MachineLimits;
 use crate::overlay::{Reads, or_placeholder};
+use crate::stop::Stop;
 
 /// A version of a key, both encoded and decoded.
 #[derive(Clone, Debug)]

@@ -16,10 +16,11 @@ use bytes::Bytes;
 
 use super::read::{Found, read_newest, read_range, scan_current};
 use super::write::{Changes, KvBatch, check_may_expire};
-use super::{Stop, check_covers, check_readable, refuse};
+use super::{check_covers, check_readable};
 use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::overlay::Reads;
+use crate::stop::{Stop, refuse};
 
 /// Caches the first few lookups of compares, since steps usually write the same keys.
 #[derive(Default)]

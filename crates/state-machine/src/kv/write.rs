@@ -14,8 +14,7 @@ use bytes::Bytes;
 use super::read::{Found, read_newest, scan_current};
 use super::retention::OVERHEAD_BYTES;
 use super::{
-    Change, ChangeKind, ChangeWriter, Retention, Segments, Stop, TxnTimes, check_covers,
-    check_holds, check_size, refuse,
+    Change, ChangeKind, ChangeWriter, Retention, Segments, TxnTimes, check_covers, check_holds,
 };
 use crate::counters::Counters;
 use crate::error::MachineError;
@@ -30,6 +29,7 @@ use crate::own_work::OwnWorkState;
 use crate::shape::Shape;
 use crate::shares::User;
 use crate::state::State;
+use crate::stop::{Stop, check_size, refuse};
 
 /// The key-value side of a batch: state, pending writes, events.
 pub(crate) struct KvBatch<'a> {

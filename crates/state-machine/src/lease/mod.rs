@@ -27,6 +27,7 @@
 //!   matches the records in `Current`.
 //! - **LEASE-5** A user other than `root` gets no lease beyond half of those that others leave.
 
+mod names;
 mod owners;
 mod table;
 

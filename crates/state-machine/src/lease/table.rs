@@ -10,12 +10,11 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::owners::{Owners, Ownership};
-use crate::counters::Counters;
-use crate::counters::FormatRules;
+use crate::counters::{Counters, FormatRules};
 use crate::keys::{self, Scope};
-use crate::kv::at_limit;
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
+use crate::stop::at_limit;
 
 const VERSION: u8 = 1;
 /// The record version with a flags byte; written only after a split, or with an owner.

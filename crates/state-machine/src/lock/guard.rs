@@ -27,11 +27,11 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{FLOOR, MARK, Scope, parse_mark_key};
 use crate::knobs;
-use crate::kv::{Stop, at_limit, check_size, refuse};
 use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::{Overlay, Reads};
 use crate::shares::{Share, User, share_of};
+use crate::stop::{Stop, at_limit, check_size, refuse};
 
 /// A key or range that a guarded command may write.
 #[derive(Clone, Copy, Debug)]

@@ -45,4 +45,4 @@ mod table;
 pub(crate) use guard::{MarkScans, SeenTokens, Touched};
 pub(crate) use mark::MarkCounts;
 pub(crate) use minimums::TokenMinimums;
-pub(crate) use table::{LockTable, Step};
+pub(crate) use table::LockTable;

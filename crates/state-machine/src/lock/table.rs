@@ -7,49 +7,23 @@ mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_api::resource::Resource;
 use atoll_api::{
     AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
     Token, Wait,
 };
-use atoll_base::{Code, Failure, LeaseId, Retry, ShardId, Term, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, LeaseId, Retry, ShardId, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use self::usage::{Added, Usage, claim_cost};
 use super::queue::{Delay, Lock, QueueEntry};
-use crate::counters::Counters;
 use crate::effect::{Effect, LeaveReason};
-use crate::keys::Scope;
-use crate::kv::at_limit;
-use crate::kv::check_size;
-use crate::lease::LeaseTable;
-use crate::limits::{ITEM_BYTES, MachineLimits};
+use crate::limits::ITEM_BYTES;
 use crate::metered::PAIR_BYTES;
-use crate::overlay::{Overlay, STEP_BYTES};
+use crate::overlay::STEP_BYTES;
 use crate::shares::User;
-use usage::{Added, Usage, claim_cost};
-
-/// The context of a command: the parts of the batch other than its own table.
-pub(crate) struct Step<'s, 'e> {
-    pub(crate) scope: &'s Scope,
-    pub(crate) limits: &'s MachineLimits,
-    pub(crate) leases: &'s LeaseTable,
-    /// What prepared transactions hold.
-    pub(crate) locked: &'s BTreeMap<Resource, u32>,
-    pub(crate) counters: &'s mut Counters,
-    pub(crate) overlay: &'s mut Overlay<'e>,
-    pub(crate) effects: &'s mut Vec<Effect>,
-    /// The term of the entry.
-    pub(crate) term: Term,
-    /// The time for streams: the stamp of the entry, or `log_clock` by the rules of format 2.
-    pub(crate) clock: Timestamp,
-    /// The same, or the earlier time that the leader holds possible. Messages age and delays end by it.
-    pub(crate) expiry_time: Timestamp,
-    /// The latest stamp of any entry.
-    pub(crate) log_clock: Timestamp,
-    /// Who owns the stream or semaphore that the command makes.
-    pub(crate) creator: Option<User>,
-}
+use crate::step::Step;
+use crate::stop::{at_limit, check_size};
 
 impl Step<'_, '_> {
     fn put_claim(&mut self, lock: &Bytes, place: u64, entry: &QueueEntry) {
@@ -58,26 +32,6 @@ impl Step<'_, '_> {
 
     fn put_lock(&mut self, name: &Bytes, lock: &Lock) {
         self.overlay.set(Tree::Meta, self.scope.lock_key(name), lock.encode());
-    }
-
-    /// Whether a prepared transaction cancels this message, which must then stay where it is.
-    pub(crate) fn is_being_cancelled(&self, stream: &Bytes, offset: u64) -> bool {
-        !self.locked.is_empty() && self.locked.contains_key(&Resource::Job(stream.clone(), offset))
-    }
-
-    /// Counts work against the budget of the entry (BUDGET-2). Every replica must do that work.
-    pub(crate) fn charge(&self, bytes: u64) {
-        self.overlay.charge_work(bytes, self.counters.rules);
-    }
-
-    /// Refuses a command proposed in a term other than the entry's (LEASE-2).
-    pub(crate) fn check_term(&self, term: Term) -> Result<(), Failure> {
-        if term == self.term {
-            return Ok(());
-        }
-        atoll_base::cov_mark!("an expiry of an earlier term was refused");
-        let text = format!("expiry refused: proposed in term {term}, entry is of {}", self.term);
-        Err(Failure::new(Code::PreconditionFailed, text))
     }
 }
 

@@ -13,7 +13,7 @@ use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 
 use super::SessionTable;
-use super::bucket::{BUCKETS, Bucket, bucket_of};
+use super::bucket::{BUCKET_CLIENTS_MAX, BUCKETS, Bucket, bucket_of};
 use super::replies::Session;
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
@@ -23,8 +23,6 @@ use crate::overlay::{Overlay, Reads};
 use crate::shares::share_of;
 use crate::state_machine::StateMachine;
 
-/// A bucket with this many sessions takes no new client. They fill it even without their replies.
-pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
 /// How often a shard that archives sessions needs an [`Op::ExpireSessions`](atoll_api::Op::ExpireSessions).
 pub const ARCHIVE_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The stored buckets that one such command visits. Its time decides where it begins.

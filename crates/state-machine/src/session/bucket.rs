@@ -19,6 +19,8 @@ const VERSION_JOINED: u8 = 2;
 
 /// The number of buckets of a shard.
 pub(super) const BUCKETS: u64 = 1 << 14;
+/// A bucket with this many sessions takes no new client. They fill it even without their replies.
+pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
 /// The bytes of replies that one session may bring along.
 pub(super) const SESSION_BYTES_MAX: u64 = 2 << 10;
 /// All sessions shrink to this size before a smaller one loses a reply.

@@ -39,5 +39,5 @@ mod replies;
 mod table;
 
 pub use archive::ARCHIVE_SWEEP_INTERVAL;
-pub(crate) use archive::BUCKET_CLIENTS_MAX;
+pub(crate) use bucket::BUCKET_CLIENTS_MAX;
 pub(crate) use table::{Admission, SessionTable};

@@ -10,9 +10,9 @@ use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
-use crate::kv::{Stop, refuse};
 use crate::lock::TokenMinimums;
 use crate::state_machine::StateMachine;
+use crate::stop::{Stop, refuse};
 
 impl StateMachine {
     /// Whether `op` takes effect if it is applied next.

@@ -13,9 +13,9 @@ use crate::apply::ApplyBatch;
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
-use crate::kv::{Stop, refuse};
 use crate::lock::{MarkCounts, TokenMinimums};
 use crate::state::State;
+use crate::stop::{Stop, refuse};
 
 impl ApplyBatch<'_> {
     pub(crate) fn split(&mut self, op: SplitOp) -> Result<Reply, Stop> {

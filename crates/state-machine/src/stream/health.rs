@@ -10,7 +10,7 @@ use super::consumers::consumer::Consumer;
 use super::consumers::delay::Now;
 use super::jobs::read::{delays_from, redrive_target};
 use super::records::lookup::Lookup;
-use super::skips::Skips;
+use super::schedules::skips::Skips;
 use super::state::StreamState;
 use crate::metered::Meter;
 use crate::overlay::HeadReads;

@@ -17,6 +17,21 @@
 //!                  └── no tries left: spent ──> appended to the dead-letter stream, settled
 //! ```
 //!
+//! | where | its job |
+//! |---|---|
+//! | `apply.rs`, `table.rs`, `state.rs` | The way of a command to its stream, and what a stream has in memory. Begin here. |
+//! | `messages/` | Appends, deduplicates, reads and removes messages. `clean.rs` runs after each entry. |
+//! | `consumers/` | Assigns messages to workers, and handles delays, retries and dead letters. |
+//! | `controls/` | Pauses a consumer, or limits its rate and its messages in progress. |
+//! | `schedules/` | Publishes a message at given times. |
+//! | `jobs/` | Lists, names, cancels and reruns single messages of a work stream. |
+//! | `txn/` | Runs the steps of a transaction that publish, cancel or acknowledge. |
+//! | `jetstream/` | Adds what JetStream's streams need: an index by subject, conditions, times to live. |
+//! | `pull/` | Has JetStream's consumers, which have no workers, and its queries. |
+//! | `records/` | Encodes, loads, writes and checks the records in the engine. |
+//! | `backup/` | Reads streams for a backup, and loads them in a restore. |
+//! | `health.rs` | Tells metrics and health checks whether a queue makes progress. |
+//!
 //! Messages are assigned to workers while applying the command that makes them deliverable. So a
 //! delivery costs no log entry of its own, every leader knows all of them, and a worker that
 //! reconnects resumes from its last token. Message traffic adds no revision: it would displace the
@@ -32,7 +47,7 @@
 //!
 //! A consumer may be paused or have limits, and a stream may have schedules (see `controls/mod.rs`).
 //!
-//! For JetStream's API, a *pull consumer* has no workers (see `jetstream/pull.rs`), and a stream may have
+//! For JetStream's API, a *pull consumer* has no workers (see `pull/commands.rs`), and a stream may have
 //! *extras*: further options, an index by subject, removal of any message, and a time to live per
 //! message (see `jetstream/expire.rs`).
 //!
@@ -76,6 +91,7 @@
 //! - **STREAM-20** A name cancels or replaces exactly its jobs that wait. A job keeps another one out
 //!   only if every consumer will get it after that command.
 
+mod apply;
 mod backup;
 mod consumers;
 mod controls;
@@ -83,12 +99,12 @@ mod health;
 mod jetstream;
 mod jobs;
 mod messages;
+mod pull;
 mod records;
-mod skips;
+mod schedules;
 mod state;
 mod table;
 mod txn;
-mod txn_check;
 
 pub use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 pub use atoll_api::stream_op::{
@@ -98,16 +114,17 @@ pub use atoll_api::stream_op::{
 pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
 pub use consumers::delay::Now;
-pub use controls::index::ScheduleIndex;
-pub(crate) use controls::index::is_schedule_key;
-pub use controls::read::Obstacle;
-pub use controls::schedule::ScheduleState;
 pub use health::{DueSearch, PendingWork};
-pub use jetstream::pull_read::NewSubjects;
 pub(crate) use jobs::name_index::is_name_key;
 pub use jobs::unopened::UnopenedIndex;
 pub(crate) use messages::stored_ids::is_id_key;
-pub use skips::Skips;
+pub use pull::read::NewSubjects;
+pub(crate) use records::record::parse_message_key;
+pub use schedules::index::ScheduleIndex;
+pub(crate) use schedules::index::is_schedule_key;
+pub use schedules::read::Obstacle;
+pub use schedules::skips::Skips;
+pub use schedules::state::ScheduleState;
 pub(crate) use table::StreamTable;
 
 /// Bytes of the name of a stream or consumer.
@@ -141,4 +158,3 @@ pub const DELAYED_MAX: usize = 50_000;
 pub const BLOCKED_MAX: usize = 100_000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;
-pub(crate) use records::record::parse_message_key;

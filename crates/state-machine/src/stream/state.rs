@@ -12,8 +12,9 @@ use super::consumers::consumer::Consumer;
 use super::controls::Controls;
 use super::jetstream::filter_index::FilterIndex;
 use super::messages::ids::MessageIds;
-use crate::lock::Step;
+use super::schedules::skips::Skips;
 use crate::shares::User;
+use crate::step::Step;
 
 /// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
 #[derive(Clone, Default, Debug)]
@@ -54,7 +55,7 @@ pub(crate) struct StreamState {
     /// It has markers, and an intent publishes to it. Not stored: it is set before each cleanup.
     pub(super) is_expiry_postponed: bool,
     /// Not stored: only metrics and health checks read it.
-    pub(super) skips: super::skips::Skips,
+    pub(super) skips: Skips,
 }
 
 /// What a stream with extras has beyond other streams.

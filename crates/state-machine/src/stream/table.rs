@@ -10,6 +10,7 @@ use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate,
     Worker, dead_letters_of, is_dead_letters, stream_home,
 };
+use atoll_base::codec::DecodeError;
 use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
@@ -21,10 +22,10 @@ use super::{FEW_STREAMS_MAX, NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::Scope;
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
 use crate::overlay::STEP_BYTES;
 use crate::shares::{Share, User, share_of};
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
 
 /// The last error of a job whose hold has ended.
 const TIMED_OUT: &str = "the worker did not acknowledge the job in time";
@@ -366,4 +367,9 @@ pub(super) fn not_joined(stream: &Bytes, consumer: &Bytes, worker: Worker) -> Fa
     let text =
         format!("worker {number} of lease {lease} is not with consumer {consumer} of {stream}");
     Failure::new(Code::NotFound, text)
+}
+
+pub(super) fn invalid_load(id: &ControlId, error: &DecodeError) -> Failure {
+    let text = format!("load of {} of {} refused: {error}", text(&id.name), text(&id.stream));
+    Failure::new(Code::InvalidArgument, text)
 }

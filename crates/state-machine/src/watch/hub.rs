@@ -2,15 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use atoll_api::KeyRange;
 use atoll_api::query::overlap;
-use atoll_api::{Event, EventKind, KeyEnd};
-use atoll_base::Retry;
-use atoll_base::{Code, Failure, Revision, injected_bug};
+use atoll_api::{Event, EventKind, KeyEnd, KeyRange};
+use atoll_base::{Code, Failure, Retry, Revision, injected_bug};
 use atoll_storage::Engine;
 use bytes::{Bytes, BytesMut};
 
-use super::index::WatchIndex;
+use super::index::{WatchId, WatchIndex};
 use super::ring::{EventRing, Previous, shared_block};
 use crate::damage::OnDamage;
 use crate::error::MachineError;
@@ -19,10 +17,6 @@ use crate::knobs;
 use crate::kv::{Change, ChangeKind, check_covers, read_version};
 use crate::overlay::{IntactReads, Reads};
 use crate::state_machine::StateMachine;
-
-/// Identifies a watcher within a hub; chosen by its owner.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct WatchId(pub u64);
 
 /// The parameters of a watch.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::KeyEnd;
 use bytes::Bytes;
 
-use super::WatchId;
+/// Identifies a watcher within a hub; chosen by its owner.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct WatchId(pub u64);
 
 /// Watchers by range. Single keys and prefixes, the common cases, are looked up; other ranges are
 /// scanned linearly, each distinct one once.

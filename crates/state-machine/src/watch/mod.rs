@@ -35,7 +35,5 @@ mod hub;
 mod index;
 mod ring;
 
-pub use hub::{
-    Poll, PollLimits, WatchBatch, WatchEnd, WatchHub, WatchId, WatchLimits, WatchRequest,
-};
-pub use index::WatchIndex;
+pub use hub::{Poll, PollLimits, WatchBatch, WatchEnd, WatchHub, WatchLimits, WatchRequest};
+pub use index::{WatchId, WatchIndex};

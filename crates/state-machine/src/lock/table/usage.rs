@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use atoll_base::{Failure, Feature, LeaseId};
 
-use super::{BYTES_MAX, LockTable, Step};
+use super::{BYTES_MAX, LockTable};
 use crate::shares::{Share, User};
+use crate::step::Step;
 
 /// The number and the bytes of each user's claims, semaphores and delayed locks.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

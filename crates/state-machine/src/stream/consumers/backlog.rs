@@ -23,7 +23,7 @@ use bytes::Bytes;
 use super::delay::{Delay, Wait};
 use crate::error::MachineError;
 use crate::knobs;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::records::lookup::{Lookup, Results};
 
 /// Follows the stream's name in all keys of backlogs.

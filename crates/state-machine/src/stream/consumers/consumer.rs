@@ -17,16 +17,17 @@ use atoll_base::backoff::doubled;
 use atoll_base::{Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
-pub(in crate::stream) use self::assign::{Given, Taken};
-pub(in crate::stream) use self::deferral::order_key;
-pub(in crate::stream) use self::jobs::OpenJob;
 use super::backlog::Backlog;
 use super::delay::{Delay, Now, Pause};
 use super::progress::{AtCrash, Progress};
 use super::usage::Usage;
 use crate::counters::FormatRules;
 use crate::shares::User;
-use crate::stream::jetstream::pull_state::PullState;
+use crate::stream::pull::state::PullState;
+
+pub(in crate::stream) use self::assign::{Given, Taken};
+pub(in crate::stream) use self::deferral::order_key;
+pub(in crate::stream) use self::jobs::OpenJob;
 
 /// The backoff after the first failure; doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;

@@ -1,7 +1,5 @@
 //! Moves messages to the dead-letter stream, and back.
 
-use std::borrow::Cow;
-
 use atoll_api::refusal::Refusal;
 use atoll_api::stream_op::JOB_NAME_HEADER;
 use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
@@ -13,64 +11,21 @@ use super::consumer::State;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::knobs;
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
-use crate::stream::jetstream::pull_state::PullState;
-use crate::stream::jetstream::subjects::{Found, Lookup};
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
+use crate::stream::jetstream::subjects::Found;
 use crate::stream::messages::clean::remove_messages;
+use crate::stream::messages::origin::{
+    CONSUMER_HEADER, ERROR_HEADER, FAILURES_HEADER, REDRIVEN_HEADER, STREAM_HEADER, redriven_for,
+};
 use crate::stream::messages::publish::{AddedBySubject, Encoded, check_space};
+use crate::stream::pull::state::PullState;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, full, late, text};
 use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
-
-/// The first of the headers that a dead letter gets.
-const STREAM_HEADER: &str = "atoll-stream";
-const CONSUMER_HEADER: &str = "atoll-consumer";
-const FAILURES_HEADER: &str = "atoll-failures";
-const ERROR_HEADER: &str = "atoll-error";
-/// Names the only consumer that gets a redriven message. As a header, it is part of backups.
-const REDRIVEN_HEADER: &str = "atoll-redriven-for";
-
-/// What the headers of a dead letter say about its failures.
-pub(crate) struct Origin {
-    pub(crate) consumer: Option<Bytes>,
-    pub(crate) failures: u64,
-    pub(crate) error: Option<String>,
-}
-
-impl Origin {
-    pub(crate) fn of(headers: &[Header]) -> Self {
-        // Earlier headers are the publisher's.
-        let own = || headers.iter().rev().take_while(|(name, _)| name != STREAM_HEADER);
-        let value =
-            |wanted: &'static str| own().find(|(name, _)| name == wanted).map(|it| it.1.clone());
-        let string = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
-        Self {
-            consumer: value(CONSUMER_HEADER),
-            failures: value(FAILURES_HEADER).and_then(|it| string(it).parse().ok()).unwrap_or(0),
-            error: value(ERROR_HEADER).map(string),
-        }
-    }
-}
-
-/// The consumer for which the message was redriven, if it was.
-pub(crate) fn redriven_for(headers: &[Header]) -> Option<&Bytes> {
-    headers.last().filter(|(name, _)| name == REDRIVEN_HEADER).map(|(_, consumer)| consumer)
-}
-
-/// A published message without the header of a redrive, which it may have from another stream.
-pub(crate) fn for_all_consumers<'m>(
-    message: &'m NewMessage,
-    step: &Step<'_, '_>,
-) -> Cow<'m, NewMessage> {
-    let mut message = Cow::Borrowed(message);
-    if step.counters.rules.has(Feature::Redrives) && redriven_for(&message.headers).is_some() {
-        message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
-    }
-    message
-}
 
 impl StreamTable {
     /// Moves dead letters below the offset `before` to the end of their stream (STREAM-9).

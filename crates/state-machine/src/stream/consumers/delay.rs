@@ -8,7 +8,7 @@
 use atoll_base::{Feature, Timestamp};
 
 use crate::counters::FormatRules;
-use crate::lock::Step;
+use crate::step::Step;
 
 /// The times that an entry holds possible. A wait begins at the latest, and ends by the earliest.
 #[derive(Clone, Copy, Default, Debug)]

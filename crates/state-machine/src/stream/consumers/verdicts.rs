@@ -5,8 +5,8 @@ use atoll_api::{DeliveryId, StreamStep, is_dead_letters};
 use atoll_base::{Code, Feature};
 
 use super::consumer::BACKOFF_MAX_MS;
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
 use crate::stream::table::{StreamTable, text};
 
 /// A century. A later due time would not fit the types for dates of all clients.

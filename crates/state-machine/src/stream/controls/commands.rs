@@ -4,17 +4,17 @@ use atoll_api::StreamReply;
 use atoll_api::consumer_control::ConsumerLimits;
 use atoll_api::control_op::{ControlId, ControlKind, ControlOp, SavedControl, SavedSchedule};
 use atoll_api::pull_op::Keep;
-use atoll_base::codec::{DecodeError, unknown};
-use atoll_base::{Code, Failure};
+use atoll_base::Code;
+use atoll_base::codec::unknown;
 use bytes::Bytes;
 
 use super::delivery_limits::{DeliveryLimits, NEVER};
-use super::index::ScheduleIndex;
 use crate::effect::{Effect, StreamEffect};
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
 use crate::stream::consumers::delay::Now;
-use crate::stream::table::{StreamTable, check_length, full, text};
+use crate::stream::schedules::index::ScheduleIndex;
+use crate::stream::table::{StreamTable, check_length, full, invalid_load, text};
 use crate::stream::{CONSUMERS_MAX, PULL_CONSUMERS_MAX};
 
 impl StreamTable {
@@ -152,9 +152,4 @@ impl StreamTable {
             self.note_control(ControlId::new(stream, kind, name), step);
         }
     }
-}
-
-pub(super) fn invalid_load(id: &ControlId, error: &DecodeError) -> Failure {
-    let text = format!("load of {} of {} refused: {error}", text(&id.name), text(&id.stream));
-    Failure::new(Code::InvalidArgument, text)
 }

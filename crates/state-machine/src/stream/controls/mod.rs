@@ -5,7 +5,7 @@
 //! [`StreamEffect::ControlDue`] starts. The leader then proposes `Wake` or `Advance`.
 //!
 //! By the rules of format 6, schedules are in the engine only, and those of a stream share one control
-//! and one timer (see `index.rs`). An older schedule moves there when it next changes or advances.
+//! and one timer (see `schedules/`). An older schedule moves there when it next changes or advances.
 //!
 //! - **STREAM-15** No message is assigned while its consumer is paused, or while that would exceed
 //!   the limit of messages in progress.
@@ -13,20 +13,13 @@
 //!   allows.
 //! - **STREAM-17** By the rules of format 6, a silent worker keeps its part of a rate for only a
 //!   few seconds beyond one period.
-//! - **SCHEDULE-1** A schedule publishes at most one message for a time. The message is appended in
-//!   the entry that marks the time as used.
-//! - **SCHEDULE-2** An occurrence is left out only by the schedule's `missed`, `overlap` or pause.
-//! - **SCHEDULE-3** The time that a schedule of the index waits for other schedules is no outage, up
-//!   to an hour.
-//! - **SCHEDULE-4** A paused schedule publishes only when a client runs it.
 
 mod commands;
 pub(crate) mod delivery_limits;
-pub(crate) mod index;
-pub(crate) mod read;
-pub(crate) mod schedule;
-mod schedule_commands;
+mod read;
 
+#[cfg(doc)]
+use crate::effect::StreamEffect;
 use std::collections::BTreeMap;
 
 use atoll_api::control_op::{ControlKind, SavedControl};
@@ -34,11 +27,9 @@ use atoll_base::codec::DecodeError;
 use bytes::Bytes;
 
 use self::delivery_limits::DeliveryLimits;
-use self::index::ScheduleIndex;
-use self::schedule::ScheduleState;
 use super::consumers::consumer::Consumer;
-#[cfg(doc)]
-use crate::effect::StreamEffect;
+use super::schedules::index::ScheduleIndex;
+use super::schedules::state::ScheduleState;
 use crate::limits::ITEM_BYTES;
 use crate::shares::User;
 
@@ -84,12 +75,12 @@ impl Controls {
     }
 
     /// The cost of all its schedules.
-    fn schedule_bytes(&self) -> u64 {
+    pub(super) fn schedule_bytes(&self) -> u64 {
         let in_memory: u64 = self.schedules.values().map(|it| it.schedule.cost()).sum();
         in_memory + self.index.as_ref().map_or(0, |it| it.totals.bytes)
     }
 
-    fn schedule_bytes_of(&self, user: &User) -> u64 {
+    pub(super) fn schedule_bytes_of(&self, user: &User) -> u64 {
         let own = self.schedules.values().filter(|it| it.owner.as_ref() == Some(user));
         let in_index = self.index.as_ref().and_then(|it| it.totals.bytes_by_user.get(user));
         own.map(|it| it.schedule.cost()).chain(in_index.copied()).sum()

@@ -1,41 +1,13 @@
 //! The queries on controls.
 
 use atoll_api::consumer_control::ConsumerControl;
-use atoll_api::control_op::{
-    ControlId, SavedControl, SavedSchedule, ScheduleRange, StreamControls,
-};
-use atoll_api::schedule::LISTED_BYTES_MAX;
-use atoll_base::{Code, Failure, Timestamp};
-use atoll_storage::ReadView;
+use atoll_api::control_op::{ControlId, SavedControl, StreamControls};
+use atoll_base::{Failure, Timestamp};
 use bytes::Bytes;
 
 use super::delivery_limits::{DeliveryLimits, NEVER};
-use super::index::{self, ScheduleIndex};
-use super::schedule::{ScheduleState, message_for};
-use crate::error::{MachineError, damaged};
-use crate::keys::Scope;
-use crate::kv::Stop;
-use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
-use crate::stream::messages::publish::{Encoded, check_extras, check_space};
-use crate::stream::records::lookup::Lookup;
-use crate::stream::table::StreamTable;
-
-/// Why a schedule can't publish now.
-#[derive(Debug)]
-pub enum Obstacle {
-    /// The stream has no room, so its other schedules wait too.
-    Stream(Failure),
-    /// The cause is this schedule's message.
-    Message(Failure),
-}
-
-impl From<Obstacle> for Failure {
-    fn from((Obstacle::Stream(failure) | Obstacle::Message(failure)): Obstacle) -> Self {
-        failure
-    }
-}
 
 impl StateMachine {
     /// Returns the controls of a stream's consumers, and the number of its schedules. With `only`,
@@ -96,161 +68,6 @@ impl StateMachine {
     pub fn next_retry(&self, id: &ControlId) -> Option<Timestamp> {
         let consumer = self.streams.live(&id.stream).ok()?.consumers.get(&id.name)?;
         consumer.next_due().filter(|_| consumer.backlog.retrying() > 0)
-    }
-
-    /// Passes the schedules of a stream's index to `save`, and the errors of damaged ones.
-    ///
-    /// # Errors
-    /// The first one of `save`.
-    pub fn save_schedules<E>(
-        &self,
-        view: &dyn ReadView,
-        stream: &Bytes,
-        save: impl FnMut(Result<SavedSchedule, Failure>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        index::saved(lookup, &[]).map(|it| it.map_err(failure_of)).try_for_each(save)
-    }
-
-    /// Returns a schedule, if it is in memory.
-    #[must_use]
-    pub fn schedule(&self, id: &ControlId) -> Option<&ScheduleState> {
-        self.streams.live(&id.stream).ok()?.controls.schedules.get(&id.name)
-    }
-
-    /// Returns the index of a stream's other schedules, if it has any.
-    #[must_use]
-    pub fn schedule_index(&self, stream: &[u8]) -> Option<&ScheduleIndex> {
-        self.streams.live(stream).ok()?.controls.index.as_deref()
-    }
-
-    /// The cost of the schedules in all indexes of the shard.
-    #[must_use]
-    pub fn schedule_bytes(&self) -> u64 {
-        let indexes = self.streams.streams.values().filter_map(|it| it.controls.index.as_ref());
-        indexes.map(|it| it.totals.bytes).sum()
-    }
-
-    /// Reads a schedule, wherever it is.
-    ///
-    /// # Errors
-    /// `NotFound` if the stream does not exist; `Damaged` when the engine fails.
-    pub fn read_schedule(
-        &self,
-        view: &dyn ReadView,
-        stream: &Bytes,
-        name: &[u8],
-    ) -> Result<Option<ScheduleState>, Failure> {
-        let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        self.streams.find_schedule(lookup, name).map_err(failure_of)
-    }
-
-    /// Passes a page of schedules to `add`, by name. Returns whether further ones follow.
-    ///
-    /// # Errors
-    /// As [`StateMachine::read_schedule`].
-    pub fn list_schedules(
-        &self,
-        view: &dyn ReadView,
-        stream: &Bytes,
-        range: &ScheduleRange,
-        mut add: impl FnMut(Bytes, ScheduleState),
-    ) -> Result<bool, Failure> {
-        let controls = &self.streams.live(stream)?.controls;
-        let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        let mut in_memory = controls.schedules.iter().filter(|it| *it.0 > range.after).peekable();
-        let in_index = controls.index.as_ref().map(|_| index::list(lookup, &range.after));
-        let mut in_index = in_index.into_iter().flatten().peekable();
-        let merged = std::iter::from_fn(|| {
-            let other = in_index.peek().and_then(|it| it.as_ref().ok());
-            match in_memory.next_if(|it| other.is_none_or(|(name, _)| it.0 < name)) {
-                Some((name, state)) => Some(Ok((name.clone(), state.clone()))),
-                None => in_index.next(),
-            }
-        });
-        let mut bytes = 0;
-        for (count, found) in (0_u64..).zip(merged) {
-            let (name, state) = found.map_err(|error| damaged(&error))?;
-            bytes += state.cost();
-            if bytes > LISTED_BYTES_MAX || range.limit == Some(count) {
-                return Ok(true);
-            }
-            add(name, state);
-        }
-        Ok(false)
-    }
-
-    /// The names of up to `limit` schedules of a stream's index that need a step.
-    ///
-    /// # Errors
-    /// `Damaged` when the engine fails.
-    pub fn due_schedules(
-        &self,
-        view: &dyn ReadView,
-        stream: &Bytes,
-        now: u64,
-        limit: usize,
-    ) -> Result<Vec<Bytes>, Failure> {
-        let Some(index) = self.schedule_index(stream) else { return Ok(Vec::new()) };
-        let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        index.due_names(lookup, now, limit).map_err(|error| damaged(&error))
-    }
-
-    /// Whether the stream would take the smallest message now.
-    #[must_use]
-    pub fn has_room_in(&self, stream: &Bytes) -> bool {
-        self.streams.live(stream).is_ok_and(|it| check_space(stream, it, (1, 1)).is_ok())
-    }
-
-    /// Checks that the stream would take a message of the schedule now.
-    ///
-    /// # Errors
-    /// Those of a publish.
-    pub fn check_occurrence(
-        &self,
-        view: &dyn ReadView,
-        stream: &Bytes,
-        name: &Bytes,
-        state: &ScheduleState,
-    ) -> Result<(), Obstacle> {
-        let found = self.streams.live(stream).map_err(Obstacle::Stream)?;
-        state.check_intact(stream, name).map_err(Obstacle::Message)?;
-        let message = message_for(name, &state.schedule, "2000-01-01T00:00:00+00:00");
-        let stamp = self.streams.clock().latest;
-        let bytes = Encoded::new(&message, stamp, stamp, found.allows_ttl()).bytes.len();
-        let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        match check_space(stream, found, (1, bytes as u64)).map_err(failure_of) {
-            Err(failure) if failure.code == Code::TooLarge => Err(Obstacle::Message(failure)),
-            Err(failure) => Err(Obstacle::Stream(failure)),
-            Ok(()) => check_extras(found, [&message].into_iter(), lookup)
-                .map_err(|stop| Obstacle::Message(failure_of(stop))),
-        }
-    }
-}
-
-impl StreamTable {
-    /// Checks the indexes of schedules, and that they have all of the `stored` records.
-    pub(crate) fn check_schedules(
-        &self,
-        scope: &Scope,
-        reads: &impl Reads,
-        stored: usize,
-    ) -> Result<(), MachineError> {
-        let mut wanted = 0;
-        for (name, stream) in &self.streams {
-            if let Some(index) = &stream.controls.index {
-                wanted += index.check(Lookup { scope, reads, name })?;
-            }
-        }
-        let what = format!("{wanted} records of schedules expected, {stored} stored");
-        if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
-    }
-}
-
-fn failure_of(stop: Stop) -> Failure {
-    match stop {
-        Stop::Refused(failure) => failure,
-        Stop::Broken(error) => damaged(&error),
     }
 }
 

@@ -9,15 +9,16 @@ use atoll_base::{Feature, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::pull::check_count;
 use super::search::{SearchLimits, check_filters};
-use super::subjects::{Lookup, Summary};
+use super::subjects::Summary;
 use crate::error::MachineError;
-use crate::kv::Stop;
-use crate::lock::Step;
 use crate::metered::Meter;
+use crate::step::Step;
+use crate::stop::Stop;
 use crate::stream::PUBLISH_BYTES_MAX;
 use crate::stream::messages::publish::{Encoded, check_messages, check_space};
+use crate::stream::pull::commands::check_count;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::StreamTable;
 

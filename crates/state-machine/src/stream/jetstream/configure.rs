@@ -7,8 +7,8 @@ use atoll_base::{Code, Feature};
 use bytes::Bytes;
 
 use crate::counters::FormatRules;
-use crate::kv::{Stop, check_size, refuse};
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::{Stop, check_size, refuse};
 use crate::stream::state::{Restore, StreamState};
 use crate::stream::table::{StreamTable, check_options, text};
 

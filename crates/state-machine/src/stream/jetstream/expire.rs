@@ -10,11 +10,12 @@ use atoll_base::Timestamp;
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::subjects::{Found, Lookup};
+use super::subjects::Found;
 use super::ttl;
 use crate::error::MachineError;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::messages::publish::{Encoded, check_space};
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::decode;
 use crate::stream::state::{Restore, StreamState};

@@ -6,10 +6,10 @@ use atoll_base::Timestamp;
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::subjects::{Found, Lookup, is_literal};
+use super::subjects::{Found, is_literal};
 use super::ttl;
 use crate::error::MachineError;
-use crate::stream::records::lookup::Results;
+use crate::stream::records::lookup::{Lookup, Results};
 use crate::stream::records::stored::decode;
 use crate::stream::state::{Restore, StreamState};
 

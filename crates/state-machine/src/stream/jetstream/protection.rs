@@ -6,8 +6,8 @@ use atoll_api::{StreamOp, StreamOptions};
 use atoll_base::{Code, Feature};
 use bytes::Bytes;
 
-use crate::kv::{Stop, check_size, refuse};
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::{Stop, check_size, refuse};
 use crate::stream::state::StreamState;
 use crate::stream::table::{text, updated};
 

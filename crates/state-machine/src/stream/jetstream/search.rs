@@ -7,11 +7,12 @@ use atoll_base::Code;
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::pull_state::is_selected;
-use super::subjects::{Found, Lookup, is_literal};
+use super::subjects::{Found, is_literal};
 use crate::error::MachineError;
 use crate::knobs;
-use crate::kv::{Stop, refuse};
+use crate::stop::{Stop, refuse};
+use crate::stream::pull::state::is_selected;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::text;
 

@@ -13,9 +13,8 @@ use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use crate::error::MachineError;
-use crate::lock::Step;
-pub(crate) use crate::stream::records::lookup::Lookup;
-use crate::stream::records::lookup::Results;
+use crate::step::Step;
+use crate::stream::records::lookup::{Lookup, Results};
 use crate::stream::records::record;
 use crate::stream::records::stored::read_message;
 

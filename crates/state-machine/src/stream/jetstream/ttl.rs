@@ -9,8 +9,8 @@ use atoll_storage::Direction;
 use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
-use super::subjects::Lookup;
 use crate::error::MachineError;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::decode_message;
 
 /// Follows the stream's name in the keys of the index.

@@ -5,3 +5,4 @@ pub(super) mod name_index;
 pub(super) mod named;
 pub(super) mod read;
 pub(super) mod unopened;
+pub(super) mod waiting;

@@ -15,9 +15,9 @@ use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::Scope;
-use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Reads;
+use crate::step::Step;
 use crate::stream::JOBS_PER_NAME_MAX;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::offset_of;

@@ -21,8 +21,8 @@ use crate::error::MachineError;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::HeadReads;
 use crate::state_machine::StateMachine;
-use crate::stream::consumers::dead_letters::redriven_for;
 use crate::stream::consumers::delay::Now;
+use crate::stream::messages::origin::redriven_for;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 

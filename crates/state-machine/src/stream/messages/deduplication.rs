@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::ids::MessageIds;
 use super::stored_ids;
 use crate::error::MachineError;
-use crate::lock::Step;
-use crate::stream::jetstream::subjects::Lookup;
+use crate::step::Step;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::encode_message_id;
 
 impl MessageIds {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::effect::MessageEdit;
 use crate::error::MachineError;
-use crate::lock::Step;
-use crate::stream::jetstream::subjects::Lookup;
+use crate::step::Step;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::{next_message, read_message};
 use crate::stream::state::StreamState;

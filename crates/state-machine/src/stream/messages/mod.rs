@@ -4,6 +4,7 @@ pub(super) mod clean;
 pub(super) mod deduplication;
 pub(super) mod gaps;
 pub(super) mod ids;
+pub(super) mod origin;
 pub(super) mod publish;
 pub(super) mod read;
 pub(super) mod stored_ids;

@@ -11,12 +11,13 @@ use atoll_api::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
 use atoll_base::{Code, Feature, Timestamp};
 use bytes::Bytes;
 
+use super::origin::for_all_consumers;
 use crate::counters::FormatRules;
-use crate::kv::{Stop, check_size, refuse};
-use crate::lock::Step;
-use crate::stream::consumers::dead_letters::for_all_consumers;
-use crate::stream::jetstream::subjects::{Found, Lookup};
-use crate::stream::jobs::named::{Arrival, WaitingJob};
+use crate::step::Step;
+use crate::stop::{Stop, check_size, refuse};
+use crate::stream::jetstream::subjects::Found;
+use crate::stream::jobs::waiting::{Arrival, WaitingJob};
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, full, text};

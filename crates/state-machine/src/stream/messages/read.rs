@@ -14,7 +14,7 @@ use crate::keys::{Scope, borrowed};
 use crate::overlay::with_placeholders;
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
-use crate::stream::jetstream::subjects::Lookup;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, decode_intact, offset_since, read_message};
 use crate::stream::table::not_joined;

@@ -14,8 +14,8 @@ use bytes::Bytes;
 
 use super::ids::Published;
 use crate::error::MachineError;
-use crate::lock::Step;
-use crate::stream::jetstream::subjects::Lookup;
+use crate::step::Step;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::{decode_message_id, encode_message_id, offset_of};
 
 const INDEX: u8 = 5;

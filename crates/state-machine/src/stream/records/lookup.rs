@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::Scope;
-use crate::lock::Step;
 use crate::overlay::Reads;
+use crate::step::Step;
 
 pub(crate) type Results<'a, T> = Box<dyn Iterator<Item = Result<T, MachineError>> + 'a>;
 

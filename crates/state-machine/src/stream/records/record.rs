@@ -24,7 +24,7 @@ use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, Open, State};
 use crate::stream::consumers::delay::Delay;
 use crate::stream::consumers::progress::{Progress, Silence};
-use crate::stream::jetstream::pull_state::PullState;
+use crate::stream::pull::state::PullState;
 use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
 
 const VERSION: u8 = 1;

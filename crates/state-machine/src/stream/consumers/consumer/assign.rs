@@ -8,7 +8,7 @@ use super::{Consumer, Member, Open, State};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::knobs;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::{BLOCKED_MAX, DELAYED_MAX};
 

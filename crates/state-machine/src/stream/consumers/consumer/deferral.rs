@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{Consumer, Open, State};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::delay::{Delay, Now, Pause};
 use crate::stream::records::lookup::Lookup;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{Consumer, Failed, Open, State};
 use crate::error::MachineError;
 use crate::knobs;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::delay::Pause;
 use crate::stream::records::lookup::Lookup;

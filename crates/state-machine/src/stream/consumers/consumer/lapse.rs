@@ -15,7 +15,7 @@ use atoll_base::{Feature, Timestamp, injected_bug};
 
 use super::{Consumer, Member, State};
 use crate::doubts::LEADER_SKEW_MS;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::consumers::progress::Silence;
 use crate::stream::controls::delivery_limits::DeliveryLimits;
 

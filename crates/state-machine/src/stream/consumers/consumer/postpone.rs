@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Consumer, Open};
 use crate::error::MachineError;
-use crate::lock::Step;
+use crate::step::Step;
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::delay::{Delay, Now};
 

@@ -11,13 +11,15 @@ use atoll_api::{
 use atoll_base::Code;
 use bytes::Bytes;
 
-use super::jobs::commands::due_at;
-use super::jobs::named::{WaitingJob, message_of};
-use super::messages::publish::check_messages;
-use super::table::{StreamTable, check_length, text};
 use crate::counters::FormatRules;
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
+use crate::stream::PUBLISH_BYTES_MAX;
+use crate::stream::jobs::commands::due_at;
+use crate::stream::jobs::named::message_of;
+use crate::stream::jobs::waiting::WaitingJob;
+use crate::stream::messages::publish::check_messages;
+use crate::stream::table::{StreamTable, check_length, text};
 
 /// What the steps will do.
 pub(super) struct Checked {
@@ -219,7 +221,7 @@ fn refused_message(
         return Some(0);
     }
     messages.iter().position(|message| {
-        let alone = check_messages(std::iter::once(message), super::PUBLISH_BYTES_MAX, rules);
+        let alone = check_messages(std::iter::once(message), PUBLISH_BYTES_MAX, rules);
         matches!(alone, Err(Stop::Refused(it)) if it.code == failure.code)
     })
 }

@@ -9,19 +9,21 @@
 //! The check also finds the jobs that names cancel or replace, from the state before the transaction.
 //! They become cancels by id.
 
+mod check;
+
 use std::collections::BTreeSet;
 
 use atoll_api::{DeliveryId, Reply, StreamOp, StreamReply, StreamStep, TxnOp, TxnResult, TxnStep};
 use atoll_base::{LeaseId, injected_bug};
 
+use self::check::{Checked, Outcome};
 use super::jobs::commands::due_at;
 use super::messages::publish::Encoded;
 use super::table::{StreamTable, late};
-use super::txn_check::{Checked, Outcome};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
-use crate::kv::Stop;
-use crate::lock::Step;
+use crate::step::Step;
+use crate::stop::Stop;
 
 impl ApplyBatch<'_> {
     pub(crate) fn txn(&mut self, txn: TxnOp) -> Result<Reply, Stop> {

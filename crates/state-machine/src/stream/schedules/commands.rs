@@ -7,25 +7,24 @@ use atoll_api::{Appended, is_dead_letters};
 use atoll_base::{Code, Failure, Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
-use super::commands::invalid_load;
 use super::index;
-use super::schedule::{MessageRecord, ScheduleState, message_for, utc_text};
+use super::state::{MessageRecord, ScheduleState, message_for, utc_text};
 use crate::error::MachineError;
-use crate::kv::{Stop, refuse};
-use crate::lock::Step;
 use crate::overlay::STEP_BYTES;
 use crate::shares::Share;
-use crate::stream::jetstream::pull_state::is_selected;
+use crate::step::Step;
+use crate::stop::{Stop, refuse};
 use crate::stream::messages::publish::Prepared;
+use crate::stream::pull::state::is_selected;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
-use crate::stream::table::{StreamTable, check_length, full, text};
+use crate::stream::table::{StreamTable, check_length, full, invalid_load, text};
 
 /// The [`Schedule::cost`] of the schedules of a shard before format 6, when they are in memory.
 const SHARD_BYTES_IN_MEMORY_MAX: u64 = 16 << 20;
 
 impl StreamTable {
-    pub(super) fn find_schedule(
+    pub(crate) fn find_schedule(
         &self,
         lookup: Lookup<'_>,
         name: &[u8],
@@ -44,7 +43,7 @@ impl StreamTable {
         })
     }
 
-    pub(super) fn set_schedule(
+    pub(crate) fn set_schedule(
         &mut self,
         id: ControlId,
         schedule: Schedule,
@@ -121,7 +120,7 @@ impl StreamTable {
         Ok(share.check(added, user, step.scope.shard)?)
     }
 
-    pub(super) fn delete_schedule(
+    pub(crate) fn delete_schedule(
         &mut self,
         id: ControlId,
         step: &mut Step<'_, '_>,
@@ -130,7 +129,7 @@ impl StreamTable {
         self.store_schedule(id, None, step)
     }
 
-    pub(super) fn pause_schedule(
+    pub(crate) fn pause_schedule(
         &mut self,
         id: ControlId,
         step: &mut Step<'_, '_>,
@@ -141,7 +140,7 @@ impl StreamTable {
         self.store_unplanned(id, state, step)
     }
 
-    pub(super) fn resume_schedule(
+    pub(crate) fn resume_schedule(
         &mut self,
         id: ControlId,
         step: &mut Step<'_, '_>,
@@ -161,7 +160,7 @@ impl StreamTable {
     }
 
     /// Keeps the schedule's version, since the steps that the leader has planned stay valid.
-    pub(super) fn run_schedule(
+    pub(crate) fn run_schedule(
         &mut self,
         id: ControlId,
         step: &mut Step<'_, '_>,
@@ -182,7 +181,7 @@ impl StreamTable {
         Ok(appended)
     }
 
-    pub(super) fn advance_schedule(
+    pub(crate) fn advance_schedule(
         &mut self,
         id: ControlId,
         advance: Advance,
@@ -203,7 +202,7 @@ impl StreamTable {
     }
 
     /// The steps before a refused one keep their effect.
-    pub(super) fn advance_batch(
+    pub(crate) fn advance_batch(
         &mut self,
         stream: &Bytes,
         batch: &AdvanceBatch,

@@ -8,19 +8,19 @@
 use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
-use super::pull::Names;
-use super::pull_read::Selection;
-use super::search::Effort;
-use super::subjects::Lookup;
+use super::commands::Names;
+use super::read::Selection;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::knobs;
-use crate::kv::Stop;
-use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
+use crate::step::Step;
+use crate::stop::Stop;
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::consumer::{Consumer, Open, State};
 use crate::stream::consumers::delay::{Delay, Now};
+use crate::stream::jetstream::search::Effort;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::StreamState;
 

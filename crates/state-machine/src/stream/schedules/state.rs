@@ -33,17 +33,17 @@ pub struct ScheduleState {
     /// Whether it is paused. The record of format 5 lacks this field and the following ones.
     pub is_paused: bool,
     /// Whether it could not publish at its last step, although the stream had room.
-    pub(super) is_blocked: bool,
+    pub(crate) is_blocked: bool,
     /// When the leader must look at it. No unused occurrence is earlier, unless it is late.
-    pub(super) due: u64,
+    pub(crate) due: u64,
     /// The time by which `due` was worked out.
-    pub(super) planned_at: u64,
-    pub(super) message_record: MessageRecord,
+    pub(crate) planned_at: u64,
+    pub(crate) message_record: MessageRecord,
 }
 
 /// The state of the record that holds a schedule's message in the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum MessageRecord {
+pub(crate) enum MessageRecord {
     Unwritten,
     /// With the cost of the schedule.
     Intact(u64),
@@ -52,7 +52,7 @@ pub(super) enum MessageRecord {
 }
 
 /// Formats a time in RFC 3339. It has milliseconds, so it differs from all regular occurrences.
-pub(super) fn utc_text(ms: u64) -> String {
+pub(crate) fn utc_text(ms: u64) -> String {
     // The years of this calculation begin in March, and repeat after 400 years.
     let days = ms / 86_400_000 + 719_468;
     let day_of_era = days % 146_097;
@@ -73,7 +73,7 @@ pub(super) fn utc_text(ms: u64) -> String {
 }
 
 /// The message that a schedule publishes for the time with this text.
-pub(super) fn message_for(name: &Bytes, schedule: &Schedule, time: &str) -> NewMessage {
+pub(crate) fn message_for(name: &Bytes, schedule: &Schedule, time: &str) -> NewMessage {
     let mut message = schedule.message.clone();
     message.headers.push((SCHEDULE_HEADER.into(), name.clone()));
     message.headers.push((DUE_HEADER.into(), Bytes::copy_from_slice(time.as_bytes())));
@@ -113,7 +113,7 @@ impl ScheduleState {
         status
     }
 
-    pub(super) fn cost(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         match self.message_record {
             MessageRecord::Unwritten => self.schedule.cost(),
             MessageRecord::Intact(cost) | MessageRecord::Lost(cost) => cost,
@@ -121,7 +121,7 @@ impl ScheduleState {
     }
 
     /// Fails if its message is lost.
-    pub(super) fn check_intact(&self, stream: &[u8], name: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn check_intact(&self, stream: &[u8], name: &[u8]) -> Result<(), Failure> {
         let MessageRecord::Lost(_) = self.message_record else { return Ok(()) };
         let text = format!(
             "the message of schedule {} of stream {} is damaged: set the schedule again",
@@ -131,7 +131,7 @@ impl ScheduleState {
         Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         self.schedule.encode(write_head(&mut w, VERSION, self.owner.as_ref()));
         self.unused.encode(w.varint(self.version));
@@ -140,7 +140,7 @@ impl ScheduleState {
         w.finish()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         // Copy the bytes, or the message would keep a log entry or a block of the engine in memory.
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let (_, owner) = read_head(&mut r, VERSION, "version of a schedule's record")?;

@@ -13,7 +13,7 @@ pub struct Skips {
 }
 
 impl Skips {
-    pub(super) fn add(&mut self, schedule: &[u8], count: u64, now: Timestamp) {
+    pub(crate) fn add(&mut self, schedule: &[u8], count: u64, now: Timestamp) {
         if count > 0 {
             self.count = self.count.saturating_add(count);
             self.last = Some((Bytes::copy_from_slice(schedule), now));

@@ -9,12 +9,12 @@ use atoll_base::{Code, Timestamp, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::pull::check_count;
-use super::pull_read::{Space, message};
-use super::search::{Effort, check_filters, last_search};
-use super::subjects::Lookup;
+use super::commands::check_count;
+use super::read::{Space, message};
 use crate::knobs;
-use crate::kv::{Stop, refuse};
+use crate::stop::{Stop, refuse};
+use crate::stream::jetstream::search::{Effort, check_filters, last_search};
+use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::text;
 

@@ -17,13 +17,13 @@ use atoll_storage::Direction;
 use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
-use super::schedule::{MessageRecord, ScheduleState};
+use super::state::{MessageRecord, ScheduleState};
 use crate::error::MachineError;
 use crate::knobs;
-use crate::kv::Stop;
-use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
 use crate::shares::User;
+use crate::step::Step;
+use crate::stop::Stop;
 use crate::stream::NAME_BYTES_MAX;
 use crate::stream::records::lookup::{Lookup, Results};
 
@@ -45,7 +45,7 @@ type Position = (u64, Bytes);
 /// What a stream has in memory of the schedules that are in the engine.
 #[derive(Clone, Default, Debug)]
 pub struct ScheduleIndex {
-    pub(super) totals: Totals,
+    pub(crate) totals: Totals,
     /// No entry of an order is before its start. So scans don't pass the tombstones of past times.
     starts: [Option<Position>; 2],
     /// How long the due schedules have waited only for other schedules (SCHEDULE-3).
@@ -55,12 +55,12 @@ pub struct ScheduleIndex {
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct Totals {
-    pub(super) count: u64,
+pub(crate) struct Totals {
+    pub(crate) count: u64,
     paused: u64,
     blocked: u64,
-    pub(super) bytes: u64,
-    pub(super) bytes_by_user: BTreeMap<User, u64>,
+    pub(crate) bytes: u64,
+    pub(crate) bytes_by_user: BTreeMap<User, u64>,
 }
 
 impl Totals {
@@ -100,7 +100,7 @@ impl ScheduleIndex {
     }
 
     /// The names of up to `limit` schedules that need a step.
-    pub(super) fn due_names(
+    pub(crate) fn due_names(
         &self,
         lookup: Lookup<'_>,
         now: u64,
@@ -134,7 +134,7 @@ impl ScheduleIndex {
     }
 
     /// Stores a schedule, or deletes it.
-    pub(super) fn replace(
+    pub(crate) fn replace(
         &mut self,
         stream: &Bytes,
         name: &Bytes,
@@ -167,7 +167,7 @@ impl ScheduleIndex {
     }
 
     /// Moves the starts to the first entries. Returns whether that has changed one.
-    pub(super) fn end_batch(
+    pub(crate) fn end_batch(
         &mut self,
         batch: &AdvanceBatch,
         lookup: Lookup<'_>,
@@ -182,12 +182,12 @@ impl ScheduleIndex {
     }
 
     /// The index of a stream that has just been deleted.
-    pub(super) fn dropped(stream: &Bytes) -> Self {
+    pub(crate) fn dropped(stream: &Bytes) -> Self {
         Self { dropped_from: Some(prefix(stream, STATE).finish().into()), ..Self::default() }
     }
 
     /// Deletes records of a deleted stream, as the budget allows. Returns whether any are left.
-    pub(super) fn delete_dropped(
+    pub(crate) fn delete_dropped(
         &mut self,
         stream: &Bytes,
         budget: &mut u64,
@@ -212,7 +212,7 @@ impl ScheduleIndex {
     }
 
     /// Checks the totals and the orders against the schedules. Returns the number of records.
-    pub(super) fn check(&self, lookup: Lookup<'_>) -> Result<usize, MachineError> {
+    pub(crate) fn check(&self, lookup: Lookup<'_>) -> Result<usize, MachineError> {
         if self.dropped_from.is_some() {
             return self.dropped_keys(lookup).try_fold(0, |count, key| key.map(|_| count + 1));
         }
@@ -236,7 +236,7 @@ impl ScheduleIndex {
         Ok(2 * (totals.count + self.running_count()) as usize)
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let Totals { count, paused, blocked, bytes, bytes_by_user } = &self.totals;
         let users: Vec<_> =
             bytes_by_user.iter().map(|(user, it)| (user.to_string(), *it)).collect();
@@ -247,7 +247,7 @@ impl ScheduleIndex {
         w.finish()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         // Copy the bytes, or the names would keep a block of the engine in memory.
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         r.version(VERSION, "version of an index of schedules")?;
@@ -266,12 +266,12 @@ impl ScheduleIndex {
 }
 
 /// Reads a schedule with its message.
-pub(super) fn get(lookup: Lookup<'_>, name: &[u8]) -> Result<Option<ScheduleState>, MachineError> {
+pub(crate) fn get(lookup: Lookup<'_>, name: &[u8]) -> Result<Option<ScheduleState>, MachineError> {
     read_state(lookup, name)?.map(|state| with_message(lookup, name, state)).transpose()
 }
 
 /// The schedules whose names follow `after`.
-pub(super) fn list<'a>(lookup: Lookup<'a>, after: &[u8]) -> Results<'a, (Bytes, ScheduleState)> {
+pub(crate) fn list<'a>(lookup: Lookup<'a>, after: &[u8]) -> Results<'a, (Bytes, ScheduleState)> {
     let after = &after[..after.len().min(NAME_BYTES_MAX)];
     let from = prefix(lookup.name, STATE).tail(&successor(after));
     let end = prefix(lookup.name, STATE + 1).finish();

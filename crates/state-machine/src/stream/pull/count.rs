@@ -13,14 +13,15 @@ use atoll_base::{Timestamp, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::pull_read::{Selection, Space};
-use super::pull_state::is_selected;
-use super::search::{Effort, check_filters};
-use super::subjects::{Lookup, Summary, literal_prefix};
+use super::read::{Selection, Space};
+use super::state::is_selected;
 use crate::error::MachineError;
 use crate::knobs;
-use crate::kv::{Stop, check_size};
+use crate::stop::{Stop, check_size};
 use crate::stream::consumers::delay::Now;
+use crate::stream::jetstream::search::{Effort, check_filters};
+use crate::stream::jetstream::subjects::{Summary, literal_prefix};
+use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 
 /// A row counts once more for each so many bytes of its subject.

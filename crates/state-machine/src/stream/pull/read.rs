@@ -12,20 +12,21 @@ use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
-use super::pull_state::{PullState, is_selected};
-use super::search::{Effort, check_filters, last_search};
-use super::subjects::{Found, Lookup};
+use super::state::{PullState, is_selected};
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
 use crate::knobs;
-use crate::kv::{Stop, check_size};
 use crate::metered::Meter;
 use crate::overlay::STEP_BYTES;
 use crate::state_machine::StateMachine;
+use crate::stop::{Stop, check_size};
 use crate::stream::consumers::consumer::Consumer;
-use crate::stream::consumers::dead_letters::redriven_for;
 use crate::stream::consumers::delay::Now;
 use crate::stream::consumers::usage::UsageTotals;
+use crate::stream::jetstream::search::{Effort, check_filters, last_search};
+use crate::stream::jetstream::subjects::Found;
+use crate::stream::messages::origin::redriven_for;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, decode_intact};
 use crate::stream::state::StreamState;
 
