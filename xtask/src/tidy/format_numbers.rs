@@ -26,7 +26,6 @@ const ALLOWED: &[&str] = &[
     "crates/state-machine/src/rule_upgrades.rs",
     // The fields that a format has added to the record of a stream.
     "crates/state-machine/src/stream/records/record.rs",
-    "crates/state-machine/src/stream/state.rs",
     // Golden bytes that contain the number.
     "crates/cluster/src/catalog/tests.rs",
 ];

@@ -102,7 +102,7 @@ impl ApplyBatch<'_> {
         // The refusal of a prepare is stored, so all replicas must name the same lock (APPLY-1).
         let found = match self.kv.counters.rules.has(Feature::WorkBudgets) {
             true => self.intents.first_lock(access, start, end),
-            false => self.intents.find_lock(access, start, end),
+            false => self.intents.oldest_lock(access, start, end),
         };
         found.map(conflict)
     }

@@ -99,13 +99,14 @@ impl IntentTable {
         self.ranges.len() as u64
     }
 
-    /// Finds a locked key or range that conflicts with `access` to `start..end`. A restart changes
-    /// the order of the ranges, and so may change which one that is.
-    pub(crate) fn find_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
+    /// As [`IntentTable::first_lock`], by the rules before format 6. A restart changes the order of the
+    /// ranges, and so may change which one it finds.
+    pub(crate) fn oldest_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
         self.key_met(access, start, end).or_else(|| self.ranges.oldest(access, start, end))
     }
 
-    /// As [`IntentTable::find_lock`], in logarithmic time and with the same result on all replicas.
+    /// Finds a locked key or range that conflicts with `access` to `start..end`. It takes logarithmic
+    /// time, and all replicas find the same one.
     pub(crate) fn first_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
         self.key_met(access, start, end).or_else(|| self.ranges.first(access, start, end))
     }

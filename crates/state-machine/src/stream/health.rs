@@ -46,8 +46,8 @@ impl StateMachine {
     pub fn pending_work(&self, name: &[u8], now: Timestamp) -> Vec<PendingWork> {
         let Ok(stream) = self.streams.live(name) else { return Vec::new() };
         let birth = stream.birth;
-        let skips_end = stream.added.gaps_end.max(stream.added.redriven_end);
-        let is_uncertain = |from: &u64| stream.delayed_until > now || *from < skips_end;
+
+        let is_uncertain = |from: &u64| stream.delayed_until > now || *from < stream.skips_end();
         let is_queue = stream.options.retention == Retention::Work && !is_dead_letters(name);
         if is_queue && stream.consumers.is_empty() && stream.count() > 0 {
             let unopened_from = Some(stream.first).filter(is_uncertain);
@@ -100,7 +100,7 @@ impl StateMachine {
     pub fn dead_letter_summary(&self, name: &[u8]) -> (u64, Option<Timestamp>) {
         let letters = self.streams.streams.get(&dead_letters_of(name));
         let letters = letters.filter(|it| !it.is_deleted && it.count() > 0);
-        letters.map_or((0, None), |it| (it.count(), it.added.newest))
+        letters.map_or((0, None), |it| (it.count(), it.newest))
     }
 
     /// Returns what the schedules of a stream have left out.

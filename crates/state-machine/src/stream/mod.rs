@@ -37,13 +37,12 @@
 //! reconnects resumes from its last token. Message traffic adds no revision: it would displace the
 //! history that watches need.
 //!
-//! Holds (acknowledgement timeouts), and backoffs before format 6, are durations here and deadlines on
-//! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
-//! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
+//! Holds (acknowledgement timeouts) are durations here and deadlines on the leader, as with leases.
+//! Message ages, the two-minute deduplication window, delays and backoffs use the stamp of the entry,
+//! which may go back. A delayed message becomes ready with the first entry after its due time.
 //!
-//! By the rules of format 5, an open message that waits for its due time or for its key is
-//! *deferred*: it is in the engine only (see `consumers/backlog.rs`). By those of format 6, so is one
-//! that waits for a retry, and a delayed message of a pull consumer.
+//! An open message that waits for its due time, for a retry or for its key is *deferred*: it is in the
+//! engine only (see `consumers/backlog.rs`).
 //!
 //! A consumer may be paused or have limits, and a stream may have schedules (see `controls/mod.rs`).
 //!
@@ -51,16 +50,9 @@
 //! *extras*: further options, an index by subject, removal of any message, and a time to live per
 //! message (see `jetstream/expire.rs`).
 //!
-//! A shard follows the rules of cluster format 2 until it applies
-//! [`Op::UpgradeRules`](atoll_api::Op::UpgradeRules), which its leader proposes ahead of the first
-//! command in format 3. Those rules must not change, since released builds apply them too:
-//!
-//! | | format 2 | format 3 |
-//! |---|---|---|
-//! | time | the latest stamp of any entry | the stamp of the entry, which may go back |
-//! | a work stream removes settled messages | at its head | anywhere, leaving gaps |
-//! | messages that wait for their key count against | [`OPEN_MAX`] | [`BLOCKED_MAX`] |
-//! | a last try that times out, with ordering by key | is spent at once | has a backoff first |
+//! A shard keeps the rules of an earlier format until an entry switches them (`rule_upgrades.rs`). Those
+//! rules must not change, since released builds apply them too. What only they need is in the files
+//! named `compat.rs`, unless it is a short branch on a [`Feature`](atoll_base::Feature).
 //!
 //! - **STREAM-1** A published message has one offset, which is never used again. A duplicate id
 //!   returns the offset of its first message.
@@ -131,7 +123,7 @@ pub(crate) use table::StreamTable;
 pub const NAME_BYTES_MAX: usize = 256;
 /// Streams of one shard, dead-letter streams included.
 pub const STREAMS_MAX: usize = 12_000;
-/// The same without [`Feature::ManyStreams`](atoll_base::Feature::ManyStreams).
+/// The limit of streams in a shard whose rules lack [`Feature::ManyStreams`](atoll_base::Feature::ManyStreams).
 const FEW_STREAMS_MAX: usize = 1000;
 /// Consumers with workers of one stream.
 pub const CONSUMERS_MAX: usize = 100;

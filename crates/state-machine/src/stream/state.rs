@@ -29,6 +29,16 @@ pub(crate) struct StreamState {
     pub(super) bytes: u64,
     /// When the first message was appended.
     pub(super) oldest: Option<Timestamp>,
+    /// The stamp of the last message; `None` if format 2 appended it.
+    pub(super) newest: Option<Timestamp>,
+    /// Offsets from `first` to `next` whose messages are removed. `first` is never one of them.
+    pub(super) gaps: u64,
+    /// No gap is at this offset or after it.
+    pub(super) gaps_end: u64,
+    /// From this offset on, settled messages may be left that no acknowledgement will remove.
+    pub(super) sweep_from: Option<u64>,
+    /// No redriven message is at this offset or after it.
+    pub(super) redriven_end: u64,
     /// When the last delayed message is due; 0 if there never was one.
     pub(super) delayed_until: Timestamp,
     /// Whether a consumer may have a due time without a delayed message. Not stored: it spares checks.
@@ -46,7 +56,7 @@ pub(crate) struct StreamState {
     /// About the bytes of its index of names; 0 if it has no named job. Since format 7.
     pub(super) name_bytes: u64,
     pub(super) ids: MessageIds,
-    pub(super) added: Format3Fields,
+
     pub(super) extended: Option<Box<Extended>>,
     /// No pull consumer expires before this time. Not stored: it only triggers checks.
     pub(super) idle_check: Option<Timestamp>,
@@ -89,30 +99,9 @@ pub(super) enum Restore {
     Sweeping,
 }
 
-/// The fields that keep their defaults under the rules of format 2.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Format3Fields {
-    /// The stamp of the last message; `None` if format 2 appended it.
-    pub(super) newest: Option<Timestamp>,
-    /// Offsets from `first` to `next` whose messages are removed. `first` is never one of them.
-    pub(super) gaps: u64,
-    /// No gap is at this offset or after it.
-    pub(super) gaps_end: u64,
-    /// From this offset on, settled messages may be left that no acknowledgement will remove.
-    pub(super) sweep_from: Option<u64>,
-    /// No redriven message is at this offset or after it.
-    pub(super) redriven_end: u64,
-}
-
-impl Default for Format3Fields {
-    fn default() -> Self {
-        Self { newest: None, gaps: 0, gaps_end: 0, sweep_from: Some(1), redriven_end: 0 }
-    }
-}
-
 impl StreamState {
     pub(super) fn new(options: StreamOptions, birth: u64) -> Self {
-        Self { options, birth, first: 1, next: 1, ..Self::default() }
+        Self { options, birth, first: 1, next: 1, sweep_from: Some(1), ..Self::default() }
     }
 
     pub(super) fn extras(&self) -> Option<&Extras> {
@@ -151,7 +140,7 @@ impl StreamState {
 
     /// Has the sweep begin or continue at `offset` at the latest.
     pub(super) fn sweep_again_from(&mut self, offset: u64) {
-        self.added.sweep_from = Some(self.added.sweep_from.map_or(offset, |from| from.min(offset)));
+        self.sweep_from = Some(self.sweep_from.map_or(offset, |from| from.min(offset)));
     }
 
     pub(super) fn count_edit(&mut self) {
@@ -189,7 +178,12 @@ impl StreamState {
 
     /// The number of messages that are kept.
     pub(super) fn count(&self) -> u64 {
-        self.next - self.first - self.added.gaps
+        self.next - self.first - self.gaps
+    }
+
+    /// From this offset on, each offset has a message, and that message is for all consumers.
+    pub(super) fn skips_end(&self) -> u64 {
+        self.gaps_end.max(self.redriven_end)
     }
 
     /// The smallest offset that is not settled by all consumers; `None` without a consumer.
@@ -202,6 +196,6 @@ impl StreamState {
     /// correction of the time may have set that clock back. Released formats apply entries so.
     pub(super) fn next_stamp(&self, step: &Step<'_, '_>) -> Timestamp {
         let unknown = if self.first == self.next { step.clock } else { step.log_clock };
-        step.clock.max(self.added.newest.unwrap_or(unknown))
+        step.clock.max(self.newest.unwrap_or(unknown))
     }
 }

@@ -309,7 +309,7 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let mut stream = StreamState { owner, ..StreamState::new(options, birth) };
         if step.counters.rules.has(Feature::StreamGaps) {
-            stream.added.sweep_from = None;
+            stream.sweep_from = None;
         }
         self.streams.insert(name, stream);
         Ok(())

@@ -21,7 +21,7 @@ use crate::step::Step;
 use crate::stop::{Stop, refuse};
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::consumer::{Consumer, Open, State, order_key};
-use crate::stream::consumers::delay::{Delay, Now};
+use crate::stream::consumers::delay::Delay;
 use crate::stream::jetstream::configure::check_extras;
 use crate::stream::messages::origin::redriven_for;
 use crate::stream::messages::publish::Encoded;
@@ -94,10 +94,10 @@ impl StreamTable {
             // Later messages get this cluster's time, and times must not decrease.
             let sent = appended_at.min(step.clock);
             let stream = self.live_mut(name)?;
-            let stamp = sent.max(stream.added.newest.unwrap_or_default());
+            let stamp = sent.max(stream.newest.unwrap_or_default());
             stream.skip_offsets(offset);
             if is_upgraded && redriven_for(&headers).is_some() {
-                stream.added.redriven_end = offset + 1;
+                stream.redriven_end = offset + 1;
             }
             let message = NewMessage { subject, key, id: None, headers, body, delay_ms };
             let mut encoded = Encoded::new(&message, stamp, sent, stream.allows_ttl());
@@ -146,7 +146,7 @@ impl StreamTable {
             }
             PullLoad::End if stream.restore() == Restore::Loading => {
                 let sweeps = stream.keep() != Keep::Limits;
-                stream.added.sweep_from = sweeps.then_some(1);
+                stream.sweep_from = sweeps.then_some(1);
                 if sweeps { Restore::Sweeping } else { Restore::Done }
             }
             PullLoad::Consumer(info) => {
@@ -240,7 +240,7 @@ impl StreamTable {
         step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         stream.reset_filter_index(step);
         stream.skip_offsets(next);
-        stream.added.sweep_from = Some(1);
+        stream.sweep_from = Some(1);
         if stream.may_have_gaps(step) {
             self.skip_removed(name, step)?;
         }
@@ -408,7 +408,7 @@ fn consumer_at(
         if offset >= stream.first {
             let found = stream.unacknowledged(name, (offset, position.by_key), step)?;
             let Some((key, delay)) = found else { continue };
-            open = Open { key, ..Open::without_key(delay.start(Now::of(step), rules)) };
+            open = Open { key, ..Open::without_key(delay.start_by_any_rules(step)) };
         }
         consumer.insert(offset, open);
         consumer.changed_open.insert(offset);

@@ -1,6 +1,8 @@
 //! The streams of a shard at one moment, for a backup. They are read from their records in a view
 //! of the engine, so opening costs the same for any number of streams, consumers and messages.
 
+mod compat;
+
 use std::ops::Bound;
 
 use atoll_api::control_op::{ControlKind, SavedControl, SavedSchedule};
@@ -17,16 +19,15 @@ use crate::error::{MachineError, damaged};
 use crate::keys::{self, Scope, Span};
 use crate::knobs;
 use crate::state_machine::StateMachine;
-use crate::stop::{Stop, refuse};
-use crate::stream::UNACKNOWLEDGED_MAX;
+use crate::stop::Stop;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::OpenJob;
 use crate::stream::consumers::delay::Now;
-use crate::stream::controls::for_backup;
 use crate::stream::pull::read::pull_info;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::{self, Place};
 use crate::stream::records::stored::decode_intact;
+use crate::stream::schedules::compat::for_backup;
 use crate::stream::schedules::index;
 use crate::stream::table::{StreamTable, text};
 
@@ -231,30 +232,6 @@ impl StreamView {
         }))
     }
 
-    /// Completes the offsets of a consumer, for a program from before format 5. It saves them as one
-    /// position, which a load must be able to take.
-    fn with_deferred(
-        &self,
-        name: &Bytes,
-        ((mut info, pull), backlog): (ViewedConsumer, Backlog),
-    ) -> Result<ViewedConsumer, Stop> {
-        let count = info.unacknowledged.len() as u64 + backlog.count();
-        if count > UNACKNOWLEDGED_MAX as u64 {
-            let (consumer, name) = (text(&info.name), text(name));
-            let text = format!(
-                "consumer {consumer} of {name} has {count} waiting messages, this program can save \
-                 {UNACKNOWLEDGED_MAX}: use a newer one"
-            );
-            return refuse(Code::TooLarge, text);
-        }
-        let view = &*self.view;
-        for offset in backlog.offsets(Lookup { scope: &self.scope, reads: &view, name }, 0) {
-            info.unacknowledged.push(offset?);
-        }
-        info.unacknowledged.sort();
-        Ok((info, pull))
-    }
-
     fn deferred(&self, (name, consumer): (&Bytes, &Bytes), from: u64) -> Result<Vec<u64>, Stop> {
         let (view, scope) = (&*self.view, &self.scope);
         let found = view.get(Tree::Meta, &scope.consumer_key(name, consumer));
@@ -287,28 +264,6 @@ impl StreamView {
         }
         let (jobs, next) = found.open_jobs(Some(Lookup { scope, reads: &view, name }), from)?;
         Ok((jobs.into_iter().filter_map(save).collect(), next))
-    }
-
-    /// Lists the controls for a program from before format 6, which must not leave any out.
-    fn all_controls(&self, stream: &Bytes) -> Result<Vec<SavedControl>, Stop> {
-        let mut schedules: Vec<SavedSchedule> = Vec::new();
-        while SavedSchedule::fit_in_controls(&schedules) {
-            let after = schedules.last().map(|it| it.name.clone()).unwrap_or_default();
-            let page = self.schedules(stream, &after)?;
-            if page.is_empty() {
-                let mut all = self.controls(stream)?;
-                all.extend(schedules.into_iter().map(SavedSchedule::into_control));
-                return Ok(all);
-            }
-            schedules.extend(page);
-        }
-        let text = format!(
-            "stream {} has a paused schedule, or more than the {} schedules or 2 MiB that this \
-             program can save: use a newer one",
-            text(stream),
-            SavedSchedule::IN_MEMORY_COUNT_MAX
-        );
-        refuse(Code::TooLarge, text)
     }
 
     fn schedules(&self, name: &Bytes, after: &Bytes) -> Result<Vec<SavedSchedule>, Stop> {

@@ -1,13 +1,10 @@
-//! The *deferred* messages of a consumer, by the rules of format 5: open messages that are in the
-//! engine only, so that their number costs no memory and stops no other message.
+//! The *deferred* messages of a consumer: open messages that are in the engine only, so that their
+//! number costs no memory and stops no other message.
 //!
-//! A message is deferred while it waits for its due time or for an earlier message of its key, and
-//! afterwards until the consumer has room for it. Its records are in the tree `Messages`, so they
+//! A message is deferred while it waits for its due time, for a retry or for an earlier message of
+//! its key, and afterwards until a worker takes it. Its records are in the tree `Messages`, so they
 //! move with their stream. It has one record by offset, and an entry in an index for each thing
 //! that it waits for.
-//!
-//! By the rules of format 6, the backoff after a failure is such a wait too, and a message whose
-//! wait is over stays deferred until a worker takes it.
 //!
 //! The consumer's record holds the first position of each index. So no scan passes the tombstones
 //! of the entries that were removed before.

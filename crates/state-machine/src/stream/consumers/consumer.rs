@@ -2,6 +2,7 @@
 //! persists its changes.
 
 mod assign;
+mod compat;
 mod deferral;
 mod jobs;
 mod lapse;
@@ -42,8 +43,8 @@ pub(crate) enum State {
     Ready,
     /// It is assigned to a worker.
     Held { token: Token, place: u64 },
-    /// The delivery with this token failed; the message is redelivered after the backoff.
-    /// By the rules of format 6, a message stays in this state only after its last try.
+    /// The delivery with this token has failed, and a timer of the leader ends the pause. A message with
+    /// tries left is deferred at once, so it stays in this state only before format 6.
     Retrying { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,
@@ -56,18 +57,18 @@ pub(crate) enum State {
 
 impl Delay {
     /// The state of the message if it begins to wait now.
-    pub(crate) fn start(self, now: Now, rules: FormatRules) -> State {
+    pub(crate) fn start(self, now: Now) -> State {
         self.wait(now).map_or(State::Ready, |wait| State::Delayed {
             due: wait.due(),
-            since: rules.has(Feature::EntryTime).then_some(wait.since),
+            since: Some(wait.since),
         })
     }
 
     /// The state of the message after it has waited until its due time.
-    pub(crate) fn end(self, now: Now, rules: FormatRules) -> State {
+    pub(crate) fn end(self, now: Now) -> State {
         // While the time is disputed, the wait may have ended by a jump.
         let has_waited = self.sent > now.latest && now.earliest == now.latest;
-        if has_waited { State::Ready } else { self.start(now, rules) }
+        if has_waited { State::Ready } else { self.start(now) }
     }
 }
 

@@ -66,7 +66,7 @@ impl StreamTable {
         let mut appended = Vec::new();
         for record in records {
             let offset = self.append(name, record, step)?;
-            self.live_mut(name)?.added.redriven_end = offset + 1;
+            self.live_mut(name)?.redriven_end = offset + 1;
             appended.push(Appended { offset, duplicate: false });
         }
         self.deliver_all(name, step)?;
@@ -89,7 +89,7 @@ impl StreamTable {
         AddedBySubject::default().add(stream, &message.subject, Lookup::of(name, step))?;
         Evicted::default().make_room(name, stream, more, step)?;
         let offset = self.append(name, record, step)?;
-        self.live_mut(name)?.added.redriven_end = offset + 1;
+        self.live_mut(name)?.redriven_end = offset + 1;
         Ok(offset)
     }
 
@@ -211,7 +211,7 @@ impl StreamState {
         offset: u64,
         step: &Step<'_, '_>,
     ) -> Result<Option<(Bytes, Found)>, MachineError> {
-        if offset >= self.added.redriven_end || !step.counters.rules.has(Feature::QueuedJobs) {
+        if offset >= self.redriven_end || !step.counters.rules.has(Feature::QueuedJobs) {
             return Ok(None);
         }
         let next = next_message(step.scope, &*step.overlay, name, offset)?;

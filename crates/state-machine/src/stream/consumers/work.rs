@@ -24,6 +24,7 @@ use crate::step::Step;
 use crate::stop::{Stop, refuse};
 use crate::stream::messages::origin::redriven_for;
 use crate::stream::records::stored::{decode, next_message, read_message};
+use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use crate::stream::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
 
@@ -47,7 +48,7 @@ impl StreamTable {
             stream.has_dropped_backlogs = true;
         }
         if stream.extended.is_none() {
-            stream.added.sweep_from = Some(1);
+            stream.sweep_from = Some(1);
         } else if stream.keep() == Keep::WhileWanted {
             stream.sweep_again_from(gone.floor());
         }
@@ -435,9 +436,9 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<Option<(Vec<Given>, u64)>, MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(None) };
-        let (added, end) = (stream.added, stream.next);
+        let StreamState { gaps_end, redriven_end, next: end, .. } = *stream;
         let mut others = BTreeSet::new();
-        if stream.consumers.get(consumer).is_some_and(|found| found.cursor < added.redriven_end) {
+        if stream.consumers.get(consumer).is_some_and(|found| found.cursor < redriven_end) {
             others.extend(stream.consumers.keys().filter(|other| *other != consumer).cloned());
         }
         let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
@@ -449,19 +450,19 @@ impl StreamTable {
         let (mut skipped, cursor) = (Vec::new(), found.cursor);
         let take = |offset: u64, step: &Step<'_, '_>| {
             let overlay = &*step.overlay;
-            let stored = if offset < added.gaps_end {
+            let stored = if offset < gaps_end {
                 match next_message(scope, overlay, name, offset)? {
                     Some((at, stored)) if at == offset => stored,
                     later => return Ok(Taken::SkipTo(later.map_or(end, |(at, _)| at))),
                 }
-            } else if by_key || has_delays || needs_times || offset < added.redriven_end {
+            } else if by_key || has_delays || needs_times || offset < redriven_end {
                 read_message(scope, overlay, name, offset)?
             } else {
                 return Ok(Taken::Message(Bytes::new(), Delay::default()));
             };
             step.charge(PAIR_BYTES + stored.len() as u64);
             let (message, delay) = decode(scope, offset, stored)?;
-            let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
+            let target = redriven_for(&message.headers).filter(|_| offset < redriven_end);
             if target.is_some_and(|target| others.contains(target)) {
                 skipped.push(offset);
                 return Ok(Taken::SkipTo(offset + 1));
@@ -489,7 +490,7 @@ impl StreamTable {
         }
         let wants_more =
             found.wants_more(end, rules) && !stream.controls.holds_back(consumer, found);
-        let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
+        let has_skipped = cursor < gaps_end.max(redriven_end);
         if rules.has(Feature::BoundedAssignment) && (has_skipped || wants_more) {
             self.removable.insert(name.clone());
         }

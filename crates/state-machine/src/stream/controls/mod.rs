@@ -2,17 +2,16 @@
 //!
 //! Each control is a record of its own, so that limits can be set before a consumer's first worker
 //! joins. A control that waits for a time has a timer on the leader, which
-//! [`StreamEffect::ControlDue`] starts. The leader then proposes `Wake` or `Advance`.
+//! [`StreamEffect::ControlDue`] starts. The leader then proposes `Wake` or `AdvanceBatch`.
 //!
-//! By the rules of format 6, schedules are in the engine only, and those of a stream share one control
-//! and one timer (see `schedules/`). An older schedule moves there when it next changes or advances.
+//! The schedules of a stream share one control and one timer (see `schedules/`).
 //!
 //! - **STREAM-15** No message is assigned while its consumer is paused, or while that would exceed
 //!   the limit of messages in progress.
 //! - **STREAM-16** In no period do the programs of a consumer receive more messages than its rate
 //!   allows.
-//! - **STREAM-17** By the rules of format 6, a silent worker keeps its part of a rate for only a
-//!   few seconds beyond one period.
+//! - **STREAM-17** A silent worker keeps its part of a rate for only a few seconds beyond one
+//!   period. Since format 6.
 
 mod commands;
 pub(crate) mod delivery_limits;
@@ -20,6 +19,7 @@ mod read;
 
 #[cfg(doc)]
 use crate::effect::StreamEffect;
+
 use std::collections::BTreeMap;
 
 use atoll_api::control_op::{ControlKind, SavedControl};
@@ -28,6 +28,7 @@ use bytes::Bytes;
 
 use self::delivery_limits::DeliveryLimits;
 use super::consumers::consumer::Consumer;
+use super::schedules::compat::SchedulesInMemory;
 use super::schedules::index::ScheduleIndex;
 use super::schedules::state::ScheduleState;
 use crate::limits::ITEM_BYTES;
@@ -40,10 +41,9 @@ static NO_NAME: Bytes = Bytes::new();
 pub(super) struct Controls {
     /// Only those that are paused or have a limit.
     pub(super) consumers: BTreeMap<Bytes, DeliveryLimits>,
-    /// The schedules that were last stored by the rules of format 5.
-    pub(super) schedules: BTreeMap<Bytes, ScheduleState>,
-    /// All other schedules, if there are any.
+    /// Its schedules, if it has any.
     pub(super) index: Option<Box<ScheduleIndex>>,
+    pub(super) compat: SchedulesInMemory,
 }
 
 impl Controls {
@@ -63,7 +63,7 @@ impl Controls {
 
     pub(super) fn names(&self) -> impl Iterator<Item = (ControlKind, &Bytes)> {
         let consumers = self.consumers.keys().map(|name| (ControlKind::Consumer, name));
-        let schedules = self.schedules.keys().map(|name| (ControlKind::Schedule, name));
+        let schedules = self.compat.names().map(|name| (ControlKind::Schedule, name));
         let index = self.index.iter().map(|_| (ControlKind::ScheduleIndex, &NO_NAME));
         consumers.chain(schedules).chain(index)
     }
@@ -71,25 +71,23 @@ impl Controls {
     /// About the bytes that they take in memory.
     pub(super) fn bytes(&self) -> u64 {
         let consumers = self.consumers.keys().map(|name| name.len() as u64 + ITEM_BYTES);
-        consumers.chain(self.schedules.values().map(|it| it.schedule.cost())).sum()
+        consumers.sum::<u64>() + self.compat.bytes()
     }
 
     /// The cost of all its schedules.
     pub(super) fn schedule_bytes(&self) -> u64 {
-        let in_memory: u64 = self.schedules.values().map(|it| it.schedule.cost()).sum();
-        in_memory + self.index.as_ref().map_or(0, |it| it.totals.bytes)
+        self.index.as_ref().map_or(0, |it| it.totals.bytes) + self.compat.bytes()
     }
 
     pub(super) fn schedule_bytes_of(&self, user: &User) -> u64 {
-        let own = self.schedules.values().filter(|it| it.owner.as_ref() == Some(user));
         let in_index = self.index.as_ref().and_then(|it| it.totals.bytes_by_user.get(user));
-        own.map(|it| it.schedule.cost()).chain(in_index.copied()).sum()
+        in_index.copied().unwrap_or(0) + self.compat.bytes_of(user)
     }
 
     pub(super) fn record(&self, kind: ControlKind, name: &[u8]) -> Option<Vec<u8>> {
         match kind {
             ControlKind::Consumer => self.consumers.get(name).map(DeliveryLimits::encode),
-            ControlKind::Schedule => self.schedules.get(name).map(ScheduleState::encode),
+            ControlKind::Schedule => self.compat.get(name).map(ScheduleState::encode),
             ControlKind::ScheduleIndex => self.index.as_deref().map(ScheduleIndex::encode),
         }
     }
@@ -106,24 +104,11 @@ impl Controls {
             ControlKind::Consumer => {
                 _ = self.consumers.insert(name, DeliveryLimits::decode(record)?)
             }
-            ControlKind::Schedule => {
-                _ = self.schedules.insert(name, ScheduleState::decode(&record)?)
-            }
+            ControlKind::Schedule => self.compat.insert(name, &record)?,
             ControlKind::ScheduleIndex => {
                 self.index = Some(Box::new(ScheduleIndex::decode(&record)?))
             }
         }
         Ok(())
     }
-}
-
-/// Leaves out the owner of a schedule, so that a cluster with an earlier format can restore it.
-/// An index is not saved, because a restore builds it again.
-pub(super) fn for_backup(mut saved: SavedControl) -> Option<SavedControl> {
-    if saved.kind == ControlKind::Schedule
-        && let Ok(state) = ScheduleState::decode(&saved.record)
-    {
-        saved.record = ScheduleState { owner: None, ..state }.encode().into();
-    }
-    Some(saved).filter(|it| it.kind != ControlKind::ScheduleIndex)
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::delivery_limits::{DeliveryLimits, NEVER};
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
+use crate::stream::schedules::compat::for_backup;
 
 impl StateMachine {
     /// Returns the controls of a stream's consumers, and the number of its schedules. With `only`,
@@ -33,7 +34,7 @@ impl StateMachine {
             all.consumers.push(describe(name, &DeliveryLimits::default(), Some(found), now));
         }
         let in_index = stream.controls.index.as_ref().map_or(0, |it| it.totals.count);
-        all.schedule_count = stream.controls.schedules.len() as u64 + in_index;
+        all.schedule_count = stream.controls.compat.names().len() as u64 + in_index;
         Ok(all)
     }
 
@@ -49,7 +50,7 @@ impl StateMachine {
     pub fn saved_controls(&self, stream: &Bytes) -> Vec<SavedControl> {
         self.streams
             .live(stream)
-            .map_or(Vec::new(), |it| it.controls.records().filter_map(super::for_backup).collect())
+            .map_or(Vec::new(), |it| it.controls.records().filter_map(for_backup).collect())
     }
 
     /// When the leader must propose `Wake` for a consumer.

@@ -40,7 +40,7 @@ impl StreamState {
             || self.controls.consumers.values().any(|it| it.has_limits())
         {
             "has consumers for workers of Atoll's own API"
-        } else if self.added.sweep_from.is_some() || self.restore() != Restore::Done {
+        } else if self.sweep_from.is_some() || self.restore() != Restore::Done {
             "is still removing messages after an earlier change"
         } else {
             return Ok(());
@@ -120,10 +120,10 @@ impl StreamTable {
                     format!("the limit per subject of {name} is lowered only when it is empty");
                 return refuse(Code::InvalidArgument, text);
             }
-            stream.added.sweep_from = Some(1);
+            stream.sweep_from = Some(1);
         }
         if changes_keep && extras.keep == Keep::WhileWanted {
-            stream.added.sweep_from = Some(1);
+            stream.sweep_from = Some(1);
         }
         stream.options = options;
         stream.set_extras(extras);

@@ -47,12 +47,12 @@ impl StreamState {
                 _ => next_message(step.scope, &*step.overlay, name, offset + 1)?,
             };
             self.first = head.as_ref().map_or(self.next, |(first, _)| *first);
-            self.added.gaps = self.added.gaps.saturating_sub(self.first - offset - 1);
+            self.gaps = self.gaps.saturating_sub(self.first - offset - 1);
             let stamp = head.map(|(_, stored)| record::message_stamp(&stored)).transpose();
             self.oldest = stamp.map_err(|e| step.scope.record("message", e))?;
         } else {
-            self.added.gaps += 1;
-            self.added.gaps_end = self.added.gaps_end.max(offset + 1);
+            self.gaps += 1;
+            self.gaps_end = self.gaps_end.max(offset + 1);
         }
         atoll_base::work::add(self.consumers.len());
         step.charge(PAIR_BYTES + STEP_BYTES * self.consumers.len() as u64);
@@ -103,7 +103,7 @@ impl StreamState {
     ) -> Result<(), MachineError> {
         let is_unwanted = self.drops_at_once(name, (&message.subject, message.offset), step)?;
         let expiry = self.expiry_entry(name, (message.offset, &message.stored), step)?;
-        let stamp = self.added.newest.unwrap_or_default();
+        let stamp = self.newest.unwrap_or_default();
         let Some(extended) = &mut self.extended else { return Ok(()) };
         extended.next_to_age.get_or_insert((stamp, message.offset));
         if let Some((at, key)) = expiry {
@@ -252,14 +252,14 @@ impl StreamTable {
     ) -> Result<bool, MachineError> {
         let stream = self.streams.get_mut(name).filter(|stream| {
             let is_loaded = stream.extended.is_some() && stream.restore() != Restore::Loading;
-            is_loaded && !stream.is_deleted && stream.added.sweep_from.is_some()
+            is_loaded && !stream.is_deleted && stream.sweep_from.is_some()
         });
         let Some(stream) = stream else { return Ok(false) };
         let count = stream.count();
-        while let Some(from) = stream.added.sweep_from.filter(|_| *budget > 0) {
+        while let Some(from) = stream.sweep_from.filter(|_| *budget > 0) {
             let lookup = Lookup::of(name, step);
             let found = stream.candidates(lookup, &[], from..u64::MAX).next().transpose()?;
-            stream.added.sweep_from = found.as_ref().map(|found| found.offset + 1);
+            stream.sweep_from = found.as_ref().map(|found| found.offset + 1);
             *budget -= 1;
             if let Some(found) = found
                 && (stream.is_unwanted(name, (&found.subject, found.offset), step)?
@@ -268,7 +268,7 @@ impl StreamTable {
                 stream.remove(name, found, step)?;
             }
         }
-        if let (None, Some(extended)) = (stream.added.sweep_from, &mut stream.extended)
+        if let (None, Some(extended)) = (stream.sweep_from, &mut stream.extended)
             && extended.restore == Restore::Sweeping
         {
             extended.restore = Restore::Done;

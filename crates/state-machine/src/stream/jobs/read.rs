@@ -131,10 +131,9 @@ impl Listing<'_> {
     }
 
     fn count(&self) -> Result<FoundJobs, MachineError> {
-        let added = self.stream.added;
         let from = self.query.from.max(self.consumer.cursor);
         let mut found = FoundJobs::default();
-        if self.has_delays() || from < added.gaps_end.max(added.redriven_end) {
+        if self.has_delays() || from < self.stream.skips_end() {
             found = self.unopened(found)?;
         } else {
             found.counts.push((JobState::Waiting, self.stream.next.saturating_sub(from)));
@@ -229,7 +228,7 @@ pub(crate) fn redrive_target<'s>(
     lookup: Lookup<'_>,
     offset: u64,
 ) -> Result<Option<&'s Bytes>, MachineError> {
-    if offset >= stream.added.redriven_end || stream.consumers.len() <= 1 {
+    if offset >= stream.redriven_end || stream.consumers.len() <= 1 {
         return Ok(None);
     }
     let message = message_at(lookup, offset)?;

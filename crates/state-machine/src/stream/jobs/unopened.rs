@@ -70,7 +70,7 @@ struct Tail<'a> {
 impl StreamState {
     /// Whether a message may be redriven for one consumer, and so not meant for another.
     fn has_redrive_targets(&self) -> bool {
-        self.consumers.len() > 1 && self.added.redriven_end > self.first
+        self.consumers.len() > 1 && self.redriven_end > self.first
     }
 
     /// The offsets that a consumer has yet to reach, and whose messages may be delayed, removed or
@@ -78,8 +78,8 @@ impl StreamState {
     fn uncertain_offsets(&self, now: Now) -> Range<u64> {
         let has_delays =
             self.delayed_until > now.earliest && !injected_bug!(DelayedCountedAsWaiting);
-        let redriven_end = if self.has_redrive_targets() { self.added.redriven_end } else { 0 };
-        let skips_end = self.added.gaps_end.max(redriven_end);
+        let redriven_end = if self.has_redrive_targets() { self.redriven_end } else { 0 };
+        let skips_end = self.gaps_end.max(redriven_end);
         let end = if has_delays { self.next } else { skips_end.min(self.next) };
         let cursors = self.consumers.values().map(|it| it.cursor);
         cursors.min().unwrap_or(end)..end
@@ -224,7 +224,7 @@ impl UnopenedIndex {
         }
         for item in delays_from(lookup, self.offsets.end) {
             let (offset, delay) = item?;
-            let may_be_redriven = self.has_targets && offset < stream.added.redriven_end;
+            let may_be_redriven = self.has_targets && offset < stream.redriven_end;
             let message = may_be_redriven.then(|| message_at(lookup, offset)).transpose()?;
             let target = message.as_ref().and_then(|it| redriven_for(&it.headers));
             let (first, bit) = place_of(offset);

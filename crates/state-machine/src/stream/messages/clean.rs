@@ -203,7 +203,7 @@ impl StreamTable {
         let is_removable =
             |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);
         remove_messages(name, stream, budget, step, is_removable)?;
-        if stream.removes_settled(step) && stream.added.sweep_from.is_some() {
+        if stream.removes_settled(step) && stream.sweep_from.is_some() {
             stream.sweep(name, budget, step)?;
             self.changed.insert(name.clone());
         }
@@ -251,7 +251,7 @@ impl StreamTable {
                 return Ok(State::Ready);
             }
             let stored = read_message(step.scope, &*step.overlay, name, offset)?;
-            decode(step.scope, offset, stored).map(|(_, delay)| delay.end(now, rules))
+            decode(step.scope, offset, stored).map(|(_, delay)| delay.end(now))
         };
         let retention = stream.options.retention;
         let (mut changed, mut was_enough) = (Vec::new(), true);
@@ -303,7 +303,7 @@ impl StreamTable {
         let first = stream.first;
         let (mut behind, mut wakes_scans) = (Vec::new(), false);
         for (consumer, found) in &mut stream.consumers {
-            let (lost, has_gaps_ahead) = (found.lost, found.cursor < stream.added.gaps_end);
+            let (lost, has_gaps_ahead) = (found.lost, found.cursor < stream.gaps_end);
             match (found.skip_removed(name, first, step)?, &found.pull) {
                 (true, None) => behind.push(consumer.clone()),
                 (is_behind, _) => wakes_scans |= is_behind,
@@ -360,7 +360,7 @@ pub(crate) fn remove_messages(
     }
     let first = if is_empty { stream.next } else { first };
     let gaps = (first - stream.first).saturating_sub(removed.len() as u64);
-    stream.added.gaps = stream.added.gaps.saturating_sub(gaps);
+    stream.gaps = stream.gaps.saturating_sub(gaps);
     (stream.first, stream.bytes) = (first, bytes);
     stream.oldest = (!is_empty).then_some(oldest);
     for offset in removed.iter().filter_map(|key| record::offset_of(key)) {

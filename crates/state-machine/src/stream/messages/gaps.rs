@@ -58,8 +58,8 @@ impl StreamState {
             self.unindex_name(name, offset, step)?;
         }
         self.bytes = self.bytes.saturating_sub(bytes as u64);
-        self.added.gaps += 1;
-        self.added.gaps_end = self.added.gaps_end.max(offset + 1);
+        self.gaps += 1;
+        self.gaps_end = self.gaps_end.max(offset + 1);
         Ok(())
     }
 
@@ -71,11 +71,11 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let end = self.consumers.values().map(|consumer| consumer.cursor).min().unwrap_or(0);
-        while let Some(from) = self.added.sweep_from.filter(|_| *budget > 0) {
+        while let Some(from) = self.sweep_from.filter(|_| *budget > 0) {
             let from = from.max(self.floor().unwrap_or(self.next));
             let found = next_message(step.scope, &*step.overlay, name, from)?;
             let offset = found.map(|(offset, _)| offset).filter(|offset| *offset < end);
-            self.added.sweep_from = offset.map(|offset| offset + 1);
+            self.sweep_from = offset.map(|offset| offset + 1);
             *budget -= 1;
             if let Some(offset) = offset {
                 self.remove_if_settled(name, offset, step)?;
@@ -92,8 +92,8 @@ impl StreamState {
         if self.first == self.next {
             self.first = offset;
         } else {
-            self.added.gaps += offset - self.next;
-            self.added.gaps_end = offset;
+            self.gaps += offset - self.next;
+            self.gaps_end = offset;
         }
         self.next = offset;
     }

@@ -1,72 +1,114 @@
-//! What a stream keeps in memory of the ids of its messages; see `deduplication`.
+//! Deduplicates published messages by their ids (STREAM-1).
+//!
+//! The ids are in the engine (`stored_ids`). A stream only remembers which one expires next.
 
-use std::collections::BTreeMap;
-
-use atoll_base::Timestamp;
+use atoll_api::is_dead_letters;
+use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
+
+use super::compat::IdsInMemory;
+use super::stored_ids::{self, Published};
+use crate::error::MachineError;
+use crate::step::Step;
+use crate::stream::records::lookup::Lookup;
 
 /// The default deduplication window, in milliseconds of log time.
 const KNOWN_FOR_MS: u64 = 120_000;
-/// Maximum ids per stream in memory.
-const IDS_MAX: usize = 100_000;
 
-/// The offset of a message with an id, and when it was published.
-pub(crate) type Published = (u64, Timestamp);
-
-/// The ids of one stream, with the offsets of their messages.
+/// What a stream keeps in memory of the ids of its messages.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct MessageIds {
     /// The deduplication window, unless it is the default.
     pub(crate) window_ms: Option<u64>,
-    pub(crate) offsets: BTreeMap<Bytes, u64>,
-    pub(crate) by_offset: BTreeMap<u64, (Timestamp, Bytes)>,
-    /// The first of the ids that are only in the engine.
+    /// The oldest id in the engine.
     pub(crate) first_stored: Option<Published>,
-    /// The bytes of those ids, for quotas. It is estimated when the stream is loaded, so replicas
-    /// differ and no command may read it.
+    /// The bytes of the ids in the engine, for quotas. It is estimated when the stream is loaded, so
+    /// replicas differ and no command may read it.
     pub(crate) stored_bytes: u64,
+    pub(crate) compat: IdsInMemory,
 }
 
 impl MessageIds {
-    pub(crate) fn expiry(&self, at: Timestamp) -> Timestamp {
-        Timestamp(at.0.saturating_add(self.window_ms.unwrap_or(KNOWN_FOR_MS)))
+    /// The offset of the message that has this id, unless the id has expired.
+    pub(crate) fn find(
+        &self,
+        id: &Bytes,
+        lookup: Lookup<'_>,
+        now: Timestamp,
+    ) -> Result<Option<u64>, MachineError> {
+        let stored = self.first_stored.map_or(Ok(None), |_| lookup.published_with(id))?;
+        let found = stored.or_else(|| self.compat.published_with(id));
+        Ok(found.filter(|(_, at)| now < expiry(*at, self.window_ms)).map(|(offset, _)| offset))
     }
 
-    pub(crate) fn insert(&mut self, id: &[u8], offset: u64, at: Timestamp) {
-        // A copy, or the id would keep its message in memory.
-        let id = Bytes::copy_from_slice(id);
-        self.offsets.insert(id.clone(), offset);
-        self.by_offset.insert(offset, (at, id));
-    }
-
-    /// Drops the oldest id if it has expired or there are too many. Returns its offset.
-    pub(crate) fn take_old(&mut self, now: Timestamp) -> Option<u64> {
-        let (offset, (at, _)) = self.by_offset.first_key_value()?;
-        let offset = *offset;
-        (now >= self.expiry(*at) || self.by_offset.len() > IDS_MAX).then(|| self.remove(offset))
-    }
-
-    fn remove(&mut self, offset: u64) -> u64 {
-        if let Some((_, id)) = self.by_offset.remove(&offset)
-            && self.offsets.get(&id) == Some(&offset)
-        {
-            // A later message may have reused an expired id.
-            self.offsets.remove(&id);
-        }
-        offset
+    /// The id of the stream's last message, which has `offset`, unless the id has expired.
+    pub(crate) fn of_last(
+        &self,
+        offset: u64,
+        lookup: Lookup<'_>,
+        now: Timestamp,
+    ) -> Result<Option<Bytes>, MachineError> {
+        let stored = lookup.ids_from(offset).next().transpose()?.map(|((_, at), id)| (at, id));
+        let found = stored.or_else(|| self.compat.at(offset));
+        Ok(found.filter(|(at, _)| now < expiry(*at, self.window_ms)).map(|(_, id)| id))
     }
 
     /// When the oldest id expires.
     pub(crate) fn next_old(&self) -> Option<Timestamp> {
-        let in_memory = self.by_offset.first_key_value().map(|(_, (at, _))| *at);
-        in_memory
-            .into_iter()
-            .chain(self.first_stored.map(|(_, at)| at))
-            .min()
-            .map(|at| self.expiry(at))
+        let in_memory = self.compat.iter().next().map(|(_, at, _)| at);
+        let oldest = self.first_stored.map(|(_, at)| at).into_iter().chain(in_memory).min();
+        oldest.map(|at| expiry(at, self.window_ms))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, Timestamp, &Bytes)> {
-        self.by_offset.iter().map(|(offset, (at, id))| (*offset, *at, id))
+    /// Records the id of the message that was just appended. Returns what that adds to the budget of
+    /// the cleanup, so that ids are deleted as quickly as they come.
+    pub(crate) fn add(
+        &mut self,
+        name: &Bytes,
+        id: &[u8],
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> u64 {
+        if !step.counters.rules.has(Feature::StoredMessageIds) {
+            self.compat.add(name, id, offset, step);
+            return 0;
+        }
+        if is_dead_letters(name) {
+            return 0;
+        }
+        self.first_stored.get_or_insert((offset, step.clock));
+        self.stored_bytes += stored_ids::stored_bytes(id);
+        stored_ids::put(name, id, (offset, step.clock), step);
+        1
     }
+
+    /// Deletes the ids that have expired at `now`, as the budget allows.
+    pub(crate) fn delete_old(
+        &mut self,
+        name: &Bytes,
+        now: Timestamp,
+        budget: &mut u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let window_ms = self.window_ms;
+        let has_expired = |at| now >= expiry(at, window_ms);
+        self.compat.delete_old(name, has_expired, budget, step);
+        if let Some((from, _)) = self.first_stored.filter(|(_, at)| has_expired(*at)) {
+            let mut bytes = self.stored_bytes;
+            self.first_stored = stored_ids::delete_while(name, from, step, |id, at| {
+                let is_old = *budget > 0 && has_expired(at);
+                *budget -= u64::from(is_old);
+                if is_old {
+                    bytes = bytes.saturating_sub(stored_ids::stored_bytes(id));
+                }
+                is_old
+            })?;
+            self.stored_bytes = self.first_stored.map_or(0, |_| bytes);
+        }
+        Ok(())
+    }
+}
+
+fn expiry(published: Timestamp, window_ms: Option<u64>) -> Timestamp {
+    Timestamp(published.0.saturating_add(window_ms.unwrap_or(KNOWN_FOR_MS)))
 }

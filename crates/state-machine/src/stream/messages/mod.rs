@@ -1,7 +1,7 @@
 //! The sequence of messages: appending, deduplicating, reading and removing them.
 
 pub(super) mod clean;
-pub(super) mod deduplication;
+mod compat;
 pub(super) mod gaps;
 pub(super) mod ids;
 pub(super) mod origin;

@@ -234,7 +234,7 @@ impl StreamTable {
         }
         stream.oldest.get_or_insert(stamp);
         if step.counters.rules.has(Feature::NewestMessageStamps) {
-            stream.added.newest = Some(stamp);
+            stream.newest = Some(stamp);
         }
         let indexed = stream.extended.as_ref().map(|_| record.clone());
         step.overlay.put(step.scope.messages(), record::message_key(name, offset), record);
@@ -246,11 +246,9 @@ impl StreamTable {
         if let Some(job_name) = job_name {
             stream.index_name(name, &job_name, offset, step)?;
         }
-        let stores_ids = step.counters.rules.has(Feature::StoredMessageIds);
-        if let Some(id) = id.filter(|_| !stores_ids || !is_dead_letters(name)) {
-            stream.ids.add(name, &id, offset, step);
-            // An id in the engine expires at the same rate as its message.
-            self.handled += u64::from(stores_ids);
+        if let Some(id) = id {
+            let added = stream.ids.add(name, &id, offset, step);
+            self.handled += added;
         }
         self.handled += 1;
         self.note_age(name);

@@ -1,5 +1,5 @@
-//! The ids of published messages by the rules of format 4. They are in the engine only, so their
-//! number costs no memory, and they move with their stream.
+//! The records of the ids of published messages. They are in the engine only, so their number costs
+//! no memory, and they move with their stream.
 //!
 //! An id has two records in the tree `Messages`: one in a queue by offset, from which it expires,
 //! and one in an index by id.
@@ -12,7 +12,6 @@ use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::engine::{Pair, hash_128};
 use bytes::Bytes;
 
-use super::ids::Published;
 use crate::error::MachineError;
 use crate::step::Step;
 use crate::stream::records::lookup::Lookup;
@@ -22,6 +21,9 @@ const INDEX: u8 = 5;
 const QUEUE: u8 = 6;
 /// A longer id is indexed by this much of it and a hash of all of it.
 const ID_BYTES_MAX: usize = 48;
+
+/// The offset of a message with an id, and when it was published.
+pub(crate) type Published = (u64, Timestamp);
 
 /// About the bytes of an id's two records.
 pub(crate) fn stored_bytes(id: &[u8]) -> u64 {

@@ -372,7 +372,7 @@ impl StreamState {
                         *unknown.insert(decode(step.scope, at, stored)?.0.appended_at.0)
                     }
                 };
-                let newest = self.added.newest.map_or(u64::MAX, |it| it.0);
+                let newest = self.newest.map_or(u64::MAX, |it| it.0);
                 let latest = if at == offset { stamp } else { newest };
                 if !(stamp..=latest).contains(&time) && !injected_bug!(LateAckSettlesNewMessage) {
                     continue;
@@ -403,7 +403,7 @@ impl StreamState {
         let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
         let (mut room, before) =
             (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
-        let skips_until = self.added.redriven_end.max(pull.last_until);
+        let skips_until = self.redriven_end.max(pull.last_until);
         // Otherwise a subject that is overwritten without pause would never be delivered.
         let sends_removed = step.counters.rules.has(Feature::RemovedMessageDeliveries)
             && pull.options.acks == Acks::None
@@ -423,7 +423,7 @@ impl StreamState {
             if (self.consumer_mut(names)?.cursor..self.next).contains(&offset) {
                 if room == 0 {
                     end = end.min(offset);
-                } else if offset >= self.added.gaps_end
+                } else if offset >= self.gaps_end
                     && self.delayed_until <= step.expiry_time
                     && let Some(sent) = self.consumer_mut(names)?.send_new(offset, now)
                 {

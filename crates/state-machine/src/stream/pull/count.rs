@@ -64,7 +64,7 @@ impl StreamState {
             counted.count += offsets;
             return Ok(Some(counted));
         }
-        if self.extended.is_none() || from < self.added.redriven_end.max(selection.last_until) {
+        if self.extended.is_none() || from < self.redriven_end.max(selection.last_until) {
             return Ok(None);
         }
         // With few messages among many subjects, a scan is cheaper than a whole page.

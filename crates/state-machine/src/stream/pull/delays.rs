@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use super::commands::Names;
 use super::read::Selection;
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::knobs;
 use crate::metered::PAIR_BYTES;
@@ -36,7 +35,7 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<bool, Stop> {
         let lookup = Lookup::of(names.0, step);
-        if offset < self.added.gaps_end && !lookup.has_message(offset)? {
+        if offset < self.gaps_end && !lookup.has_message(offset)? {
             return Ok(false);
         }
         let due = self.delayed_to(names.0, offset, Delay::start, step)?;
@@ -55,20 +54,21 @@ impl StreamState {
         Ok(true)
     }
 
-    /// The end of a message's delay, unless it has none left by `check`.
+    /// When the delay of a message ends; `None` if it is over. `check` is [`Delay::start`] if the message is
+    /// being opened, and [`Delay::end`] if it has waited.
     pub(super) fn delayed_to(
         &self,
         name: &Bytes,
         offset: u64,
-        check: fn(Delay, Now, FormatRules) -> State,
+        check: fn(Delay, Now) -> State,
         step: &Step<'_, '_>,
     ) -> Result<Option<Timestamp>, Stop> {
         if self.delayed_until <= step.expiry_time {
             return Ok(None);
         }
         let stored = Lookup::of(name, step).message(offset)?.stored;
-        let rules = FormatRules::first_with(Feature::JetStream);
-        let state = check(decode(step.scope, offset, stored)?.1, Now::of(step), rules);
+
+        let state = check(decode(step.scope, offset, stored)?.1, Now::of(step));
         let State::Delayed { due, .. } = state else { return Ok(None) };
         // A pull consumer waits by the stamps of entries, which may be past the end already.
         let left_ms = (due.0 - step.expiry_time.0).min(DISPUTED_DELAY_POLL_MS);

@@ -254,7 +254,7 @@ impl StreamState {
             messages: self.count(),
             bytes: self.bytes,
             oldest: self.oldest,
-            newest: self.added.newest,
+            newest: self.newest,
             subjects: self.extended.as_ref().map_or(0, |it| it.subjects),
             consumers: self.pull_consumers() as u64,
             edits: self.extended.as_ref().map_or(self.rewrites, |it| it.edits),
@@ -448,7 +448,7 @@ impl StreamState {
                 return Ok(false);
             }
         }
-        let Some(own) = consumer.filter(|_| *offset < self.added.redriven_end) else {
+        let Some(own) = consumer.filter(|_| *offset < self.redriven_end) else {
             return Ok(true);
         };
         // STREAM-9.
@@ -465,7 +465,7 @@ impl StreamState {
         selection: &Selection<'_>,
         from: u64,
     ) -> Result<bool, MachineError> {
-        if from < self.added.gaps_end.max(self.added.redriven_end).max(selection.last_until) {
+        if from < self.skips_end().max(selection.last_until) {
             return Ok(false);
         }
         if selection.filters.is_empty() {

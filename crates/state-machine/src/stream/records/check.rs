@@ -38,7 +38,7 @@ impl StreamTable {
             for control in stream.controls.records() {
                 put(scope.control_key(name, control.kind, &control.name), control.record.into());
             }
-            for (offset, at, id) in stream.ids.iter() {
+            for (offset, at, id) in stream.ids.compat.iter() {
                 put(scope.message_id_key(name, offset), record::encode_message_id(at, id));
             }
             for (consumer, found) in &stream.consumers {

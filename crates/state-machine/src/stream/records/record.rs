@@ -25,7 +25,7 @@ use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, O
 use crate::stream::consumers::delay::Delay;
 use crate::stream::consumers::progress::{Progress, Silence};
 use crate::stream::pull::state::PullState;
-use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
+use crate::stream::state::{Extended, Restore, StreamState};
 
 const VERSION: u8 = 1;
 /// A stream or message with the fields of format 3.
@@ -182,18 +182,26 @@ fn read_is_extended(r: &mut Reader, what: &'static str) -> Result<bool, DecodeEr
     }
 }
 
+/// Whether the fields that the first version of the record lacks have the values that it implies.
+fn fits_format_2(stream: &StreamState) -> bool {
+    stream.newest.is_none()
+        && stream.gaps == 0
+        && stream.skips_end() == 0
+        && stream.sweep_from == Some(1)
+}
+
 pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
     let mut w = Writer::default();
     let version = match stream.extended {
         Some(_) => VERSION_WITH_EXTRAS,
-        None if stream.added != Format3Fields::default() => VERSION_EXTENDED,
+        None if !fits_format_2(stream) => VERSION_EXTENDED,
         None => VERSION,
     };
     stream.options.encode(write_head(&mut w, version, stream.owner.as_ref()));
     w.varint(stream.birth).varint(stream.first).varint(stream.next).varint(stream.bytes);
     w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
     if version >= VERSION_EXTENDED {
-        let Format3Fields { newest, gaps, gaps_end, sweep_from, redriven_end } = stream.added;
+        let StreamState { newest, gaps, gaps_end, sweep_from, redriven_end, .. } = *stream;
         w.optional(newest.map(|stamp| stamp.0), Writer::varint).varint(gaps).varint(gaps_end);
         w.optional(sweep_from, Writer::varint).varint(redriven_end);
     }
@@ -226,13 +234,11 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     stream.is_deleted = r.bool("stream state")?;
     stream.delayed_until = Timestamp(r.varint("last due time")?);
     if version >= VERSION_EXTENDED {
-        stream.added = Format3Fields {
-            newest: r.optional("last stamp", Reader::varint)?.map(Timestamp),
-            gaps: r.varint("gaps")?,
-            gaps_end: r.varint("end of the gaps")?,
-            sweep_from: r.optional("offset of the sweep", Reader::varint)?,
-            redriven_end: r.varint("end of the redriven messages")?,
-        };
+        stream.newest = r.optional("last stamp", Reader::varint)?.map(Timestamp);
+        stream.gaps = r.varint("gaps")?;
+        stream.gaps_end = r.varint("end of the gaps")?;
+        stream.sweep_from = r.optional("offset of the sweep", Reader::varint)?;
+        stream.redriven_end = r.varint("end of the redriven messages")?;
     }
     if version == VERSION_WITH_EXTRAS {
         let (subjects, edits) = (r.varint("subjects")?, r.varint("edits")?);
@@ -258,8 +264,8 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     if stream.first == 0 || stream.first > stream.next {
         return Err(unknown("first offset", stream.first));
     }
-    if stream.added.gaps > stream.next - stream.first {
-        return Err(unknown("gaps", stream.added.gaps));
+    if stream.gaps > stream.next - stream.first {
+        return Err(unknown("gaps", stream.gaps));
     }
     Ok(stream)
 }

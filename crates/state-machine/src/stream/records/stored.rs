@@ -59,7 +59,7 @@ impl StreamTable {
             }
             Place::MessageId(_, offset) => {
                 let (at, id) = record::decode_message_id(value)?;
-                stream.ids.insert(&id, offset, at);
+                stream.ids.compat.insert(&id, offset, at);
             }
         }
         Ok(())

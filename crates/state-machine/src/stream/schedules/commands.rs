@@ -1,14 +1,14 @@
 //! The commands on schedules.
 
 use atoll_api::control_op::{Advance, AdvanceBatch, ControlId, ControlKind, SavedSchedule};
-use atoll_api::schedule::{LISTED_BYTES_MAX, Occurrence, Overlap, Schedule};
+use atoll_api::schedule::{Occurrence, Overlap, Schedule};
 use atoll_api::unused_times::UnusedTimes;
 use atoll_api::{Appended, is_dead_letters};
 use atoll_base::{Code, Failure, Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
-use super::index;
 use super::state::{MessageRecord, ScheduleState, message_for, utc_text};
+use super::{compat, index};
 use crate::error::MachineError;
 use crate::overlay::STEP_BYTES;
 use crate::shares::Share;
@@ -20,9 +20,6 @@ use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, check_length, full, invalid_load, text};
 
-/// The [`Schedule::cost`] of the schedules of a shard before format 6, when they are in memory.
-const SHARD_BYTES_IN_MEMORY_MAX: u64 = 16 << 20;
-
 impl StreamTable {
     pub(crate) fn find_schedule(
         &self,
@@ -30,7 +27,7 @@ impl StreamTable {
         name: &[u8],
     ) -> Result<Option<ScheduleState>, Stop> {
         let controls = &self.live(lookup.name)?.controls;
-        match controls.schedules.get(name) {
+        match controls.compat.get(name) {
             None if controls.index.is_some() => Ok(index::get(lookup, name)?),
             found => Ok(found.cloned()),
         }
@@ -95,10 +92,11 @@ impl StreamTable {
     ) -> Result<(), Stop> {
         let (stream_limit, limit) = match step.counters.rules.has(Feature::StoredSchedules) {
             true => (u64::MAX, step.limits.schedule_bytes_max),
-            false => (LISTED_BYTES_MAX, SHARD_BYTES_IN_MEMORY_MAX),
+            false => (compat::STREAM_BYTES_MAX, compat::SHARD_BYTES_MAX),
         };
         let controls = &self.live(&id.stream)?.controls;
-        let visited: usize = self.streams.values().map(|it| 1 + it.controls.schedules.len()).sum();
+        let visited: usize =
+            self.streams.values().map(|it| 1 + it.controls.compat.names().len()).sum();
         step.charge(STEP_BYTES * visited as u64);
         let in_shard = self.streams.values().map(|it| it.controls.schedule_bytes()).sum();
         for (place, bytes, limit) in [
@@ -342,16 +340,14 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         let controls = &mut self.live_mut(&id.stream)?.controls;
-        let mut changes_memory = controls.schedules.remove(&id.name).is_some();
+        let mut changes_memory = controls.compat.remove(&id.name);
         if step.counters.rules.has(Feature::StoredSchedules) {
             controls.index.get_or_insert_default().replace(&id.stream, &id.name, state, step)?;
             controls.index.take_if(|it| it.totals.count == 0);
             self.note_control(ControlId::of_index(&id.stream), step);
         } else if let Some(state) = state {
-            // The copy keeps nothing of the log entry in memory, and equals that of a restarted replica.
-            let copy = ScheduleState::decode(&state.encode());
-            let copy = copy.map_err(|e| step.scope.record("schedule", e))?;
-            controls.schedules.insert(id.name.clone(), copy);
+            let inserted = controls.compat.insert(id.name.clone(), &state.encode());
+            inserted.map_err(|e| step.scope.record("schedule", e))?;
             changes_memory = true;
         }
         if changes_memory {

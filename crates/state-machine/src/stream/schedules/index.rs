@@ -1,4 +1,4 @@
-//! The schedules of a stream by the rules of format 6. Only their totals are in memory.
+//! The schedules of a stream. Only their totals are in memory.
 //!
 //! Their records are in the tree `Messages`, so a split does not touch them. A schedule has a record
 //! of its state and one of its message. The state is too small for a value file, so a schedule whose

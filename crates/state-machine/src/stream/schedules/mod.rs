@@ -9,6 +9,7 @@
 //! - **SCHEDULE-4** A paused schedule publishes only when a client runs it.
 
 mod commands;
+pub(super) mod compat;
 pub(super) mod index;
 pub(super) mod read;
 pub(super) mod skips;

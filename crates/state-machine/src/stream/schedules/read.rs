@@ -47,13 +47,13 @@ impl StateMachine {
         index::saved(lookup, &[]).map(|it| it.map_err(failure_of)).try_for_each(save)
     }
 
-    /// Returns a schedule, if it is in memory.
+    /// Returns a schedule that the rules of format 5 have left in memory.
     #[must_use]
     pub fn schedule(&self, id: &ControlId) -> Option<&ScheduleState> {
-        self.streams.live(&id.stream).ok()?.controls.schedules.get(&id.name)
+        self.streams.live(&id.stream).ok()?.controls.compat.get(&id.name)
     }
 
-    /// Returns the index of a stream's other schedules, if it has any.
+    /// Returns the index of a stream's schedules, if it has any.
     #[must_use]
     pub fn schedule_index(&self, stream: &[u8]) -> Option<&ScheduleIndex> {
         self.streams.live(stream).ok()?.controls.index.as_deref()
@@ -93,16 +93,8 @@ impl StateMachine {
     ) -> Result<bool, Failure> {
         let controls = &self.streams.live(stream)?.controls;
         let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        let mut in_memory = controls.schedules.iter().filter(|it| *it.0 > range.after).peekable();
         let in_index = controls.index.as_ref().map(|_| index::list(lookup, &range.after));
-        let mut in_index = in_index.into_iter().flatten().peekable();
-        let merged = std::iter::from_fn(|| {
-            let other = in_index.peek().and_then(|it| it.as_ref().ok());
-            match in_memory.next_if(|it| other.is_none_or(|(name, _)| it.0 < name)) {
-                Some((name, state)) => Some(Ok((name.clone(), state.clone()))),
-                None => in_index.next(),
-            }
-        });
+        let merged = controls.compat.merge_into(in_index.into_iter().flatten(), &range.after);
         let mut bytes = 0;
         for (count, found) in (0_u64..).zip(merged) {
             let (name, state) = found.map_err(|error| damaged(&error))?;

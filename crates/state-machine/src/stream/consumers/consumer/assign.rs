@@ -4,13 +4,12 @@ use atoll_api::{Token, Worker};
 use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
-use super::{Consumer, Member, Open, State};
+use super::{Consumer, Member, State};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::knobs;
 use crate::step::Step;
-use crate::stream::consumers::delay::{Delay, Now};
-use crate::stream::{BLOCKED_MAX, DELAYED_MAX};
+use crate::stream::consumers::delay::Delay;
 
 /// A large message counts once more for each so many bytes that its read is charged.
 const PASSED_BYTES: u64 = 32 << 10;
@@ -162,14 +161,13 @@ impl Consumer {
         (key, delay): (Bytes, Delay),
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let (offset, rules) = (self.cursor, step.counters.rules);
+        let offset = self.cursor;
         self.cursor += 1;
-        if rules.has(Feature::DeferredMessages) {
-            return self.open_or_defer(name, (offset, key, delay), step);
+        if !step.counters.rules.has(Feature::DeferredMessages) {
+            self.open_in_memory(offset, key, delay, step);
+            return Ok(());
         }
-        self.changed_open.insert(offset);
-        self.insert(offset, Open { key, ..Open::without_key(delay.start(Now::of(step), rules)) });
-        Ok(())
+        self.open_or_defer(name, offset, key, delay, step)
     }
 
     /// The deferred message that is the next one to deliver, if there is room for it.
@@ -185,21 +183,11 @@ impl Consumer {
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
     fn can_take(&self, end: u64, rules: FormatRules) -> bool {
-        let may_wait = rules.has(Feature::DeferredMessages)
-            || self.delayed.len() < DELAYED_MAX && self.blocked(rules) < BLOCKED_MAX;
-        self.cursor < end && self.has_room(rules) && may_wait
+        self.cursor < end && self.has_room(rules) && !self.is_full_of_waits(rules)
     }
 
     /// Whether another message may be in progress.
     pub(super) fn has_room(&self, rules: FormatRules) -> bool {
         self.open.len() < knobs::open_window() + self.delayed.len() + self.blocked(rules)
-    }
-
-    /// The messages in memory that wait for their key and don't count against [`knobs::open_window`].
-    fn blocked(&self, rules: FormatRules) -> usize {
-        match self.by_key && rules.has(Feature::BlockedMessageLimit) {
-            true => self.open.len() - self.keys.len(),
-            false => 0,
-        }
     }
 }

@@ -1,8 +1,7 @@
 //! Moves a consumer's open messages between memory and its [backlog](crate::stream::consumers::backlog).
 //!
-//! By the rules of format 5, only the first open message of a key enters memory, and only when it
-//! is due. Messages that earlier rules have opened stay in memory until they are settled. They
-//! precede all deferred messages of their key.
+//! Only the first open message of a key enters memory, and only when it is due. Other messages get
+//! there by a restore, or by earlier rules (see `compat.rs`).
 
 use atoll_api::{Message, Retention};
 use atoll_base::{Feature, injected_bug};
@@ -30,7 +29,7 @@ pub(in crate::stream) fn order_key(message: &Message, rules: FormatRules) -> Byt
     }
 }
 
-fn digest(key: &[u8]) -> Bytes {
+pub(super) fn digest(key: &[u8]) -> Bytes {
     if key.len() <= KEY_BYTES_MAX {
         return Bytes::copy_from_slice(key);
     }
@@ -49,7 +48,9 @@ impl Consumer {
     pub(super) fn open_or_defer(
         &mut self,
         name: &Bytes,
-        (offset, key, delay): (u64, Bytes, Delay),
+        offset: u64,
+        key: Bytes,
+        delay: Delay,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let is_blocked = self.by_key
@@ -84,7 +85,7 @@ impl Consumer {
         let delay = pause.begin(now, rules);
         if self.keys.get(&key).is_some_and(|same| same.len() > 1) {
             // A restore or earlier rules have put its successors into memory. They would overtake it.
-            self.set(offset, delay.start(now, rules));
+            self.set(offset, delay.start(now));
             return true;
         }
         let error = self.errors.remove(&offset);
@@ -105,29 +106,6 @@ impl Consumer {
         };
         self.backlog.insert(name, &message, step);
         true
-    }
-
-    /// The offset and the pause of a retry that earlier rules have left to a timer of the leader.
-    pub(in crate::stream) fn old_retry(&self, rules: FormatRules) -> Option<(u64, u64)> {
-        let offsets = self.retrying.iter().take_while(|_| rules.has(Feature::DeferredOldRetries));
-        let mut with_tries = offsets.filter(|offset| !self.has_no_try_left(**offset));
-        with_tries.find_map(|offset| match self.open.get(offset)?.state {
-            State::Retrying { pause_ms, .. } => Some((*offset, pause_ms)),
-            _ => None,
-        })
-    }
-
-    /// Gives one such retry a due time. Its pause begins again, because only the leader knows how
-    /// much of it is left. Returns whether there was one.
-    pub(in crate::stream) fn defer_old_retry(
-        &mut self,
-        name: &Bytes,
-        retention: Retention,
-        step: &mut Step<'_, '_>,
-    ) -> bool {
-        let Some((offset, pause_ms)) = self.old_retry(step.counters.rules) else { return false };
-        atoll_base::cov_mark!("a retry from before an upgrade got a due time");
-        self.defer_retry(name, offset, Pause::Named(pause_ms), retention, step)
     }
 
     /// Puts a message into memory if it is ready and its turn has come, and defers it otherwise.
@@ -227,23 +205,5 @@ impl Consumer {
         let was_due = message.wait.filter(|_| has_time).map(|it| it.delay.ended_at(now));
         self.place(name, Deferred { wait, was_due, ..message }, step);
         Ok(true)
-    }
-
-    /// Replaces the long keys that earlier rules have opened. It must precede the opening of
-    /// messages, whose digests would not match those keys.
-    pub(in crate::stream) fn shorten_keys(&mut self, rules: FormatRules) {
-        if !rules.has(Feature::OrderKeyDigests) || !std::mem::take(&mut self.has_long_keys) {
-            return;
-        }
-        let long: Vec<_> = self.keys.extract_if(.., |key, _| key.len() > KEY_BYTES_MAX).collect();
-        for (key, offsets) in long {
-            let key = digest(&key);
-            for offset in offsets {
-                let Some(open) = self.open.get_mut(&offset) else { continue };
-                open.key = key.clone();
-                self.keys.entry(key.clone()).or_default().insert(offset);
-                self.changed_open.insert(offset);
-            }
-        }
     }
 }

@@ -20,8 +20,8 @@ impl Consumer {
         length_ms: u64,
         step: &mut Step<'_, '_>,
     ) {
-        let (now, rules) = (Now::of(step), step.counters.rules);
-        self.shorten_keys(rules);
+        let now = Now::of(step);
+        self.shorten_keys(step.counters.rules);
         self.postponements = self.postponements.wrapping_add(1);
         if injected_bug!(PostponeUsesTry) {
             self.count_failure(offset);
@@ -33,7 +33,7 @@ impl Consumer {
         let delay = Delay { sent: now.latest, length_ms };
         if self.keys.get(&key).is_some_and(|same| same.len() > 1) {
             // A restore or earlier rules have put its successors into memory. They would overtake it.
-            return self.set(offset, delay.start(now, rules));
+            return self.set(offset, delay.start(now));
         }
         let error = self.errors.remove(&offset);
         self.settle(offset);
