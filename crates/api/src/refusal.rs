@@ -1,8 +1,11 @@
 //! The refusals that a client or a gateway must distinguish from others with the same code.
 //!
-//! A [`Failure`] has no field for a reason, so the reason travels as the text. This module both
-//! writes and recognizes these texts, and no other module reads a failure's text. Released clients
-//! and nodes match the codes and texts below: never change one.
+//! Between processes a refusal travels as data beside its failure ([`Refusal::encode`]), so the
+//! receiver does not depend on the sender's wording. Within a process it is held in the text, because
+//! the released [`Failure`] can't get a field. This module both writes and recognizes these texts,
+//! and no other module reads a failure's text.
+//!
+//! Clients and nodes up to 0.4.0 know only the codes and texts below: never change one.
 //!
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first name may contain spaces.
@@ -28,7 +31,8 @@ const PROGRESS: [&str; 2] = [
 ];
 
 /// Declares the refusals. The fields of each must be in the order in which its text has them.
-/// The name after an arrow is the refusal's [`cause`].
+/// The name after an arrow is the refusal's [`cause`]. The name of a variant and the order of its
+/// fields are sent, so they must not change.
 macro_rules! refusals {
     ($(
         $(#[$doc:meta])*
@@ -57,6 +61,28 @@ macro_rules! refusals {
                     let [$($($field),*)?] = fields($text, types, text)?[..] else { return None };
                     Some(Self::$name $({ $($field: Field::parse($field)?),* })?)
                 }))*
+            }
+
+            /// Returns what is sent: the name of the variant, and then the values of its fields.
+            #[must_use]
+            pub fn encode(self) -> Vec<String> {
+                match self {
+                    $(Self::$name $({ $($field),* })? => {
+                        vec![stringify!($name).to_owned() $($(, $field.to_string())*)?]
+                    })*
+                }
+            }
+
+            /// Reverses [`Self::encode`]. It returns `None` for a refusal of a newer build.
+            #[must_use]
+            pub fn decode(encoded: &'a [String]) -> Option<Self> {
+                let (name, values) = encoded.split_first()?;
+                match (name.as_str(), values) {
+                    $((stringify!($name), [$($($field),*)?]) => {
+                        Some(Self::$name $({ $($field: Field::parse($field)?),* })?)
+                    })*
+                    _ => None,
+                }
             }
 
             fn cause(self) -> Option<&'static str> {

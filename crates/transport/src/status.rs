@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use atoll_api::refusal;
+use atoll_api::refusal::{self, Refusal};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry};
 use atoll_wire::v1 as pb;
 use prost::Message;
@@ -24,6 +24,8 @@ pub const DETAILS_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
 /// Longest message text put into a status; statuses travel in headers.
 const STATUS_TEXT_BYTES_MAX: usize = 2048;
+/// A refusal repeats the names in its text. If that is longer, a status has no room for both.
+const REFUSAL_TEXT_BYTES_MAX: usize = 512;
 /// The trailer with the ticket of a transaction whose outcome is unknown.
 pub const TICKET_METADATA: &str = "atoll-ticket";
 /// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
@@ -53,18 +55,23 @@ pub fn encode_failure(failure: &Failure) -> pb::Failure {
         leader: failure.leader.unwrap_or_default().0,
         message: failure.message.clone(),
         code_name: failure.code.name().to_owned(),
+        refusal: Refusal::of(failure).map(Refusal::encode).unwrap_or_default(),
         ..Default::default()
     }
 }
 
 /// Decodes a failure. An unknown code from a newer server becomes `internal`, with its name in the
 /// message; the outcome, retry advice and leader hint are preserved.
+///
+/// A refusal gets the text of this build, so that [`Refusal::of`] finds it whatever the sender wrote.
+/// An older node sends only the text.
 #[must_use]
 pub fn decode_failure(wire: pb::Failure) -> Failure {
     let known = u16::try_from(wire.code).ok().and_then(Code::from_u16);
-    let message = match known {
-        Some(_) => wire.message,
-        None => format!("{} (unknown code {} {})", wire.message, wire.code, wire.code_name),
+    let message = match (known, Refusal::decode(&wire.refusal)) {
+        (Some(_), Some(refusal)) => refusal.to_string(),
+        (Some(_), None) => wire.message,
+        (None, _) => format!("{} (unknown code {} {})", wire.message, wire.code, wire.code_name),
     };
     Failure {
         code: known.unwrap_or(Code::Internal),
@@ -107,6 +114,9 @@ pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Detai
     let cause = refusal::cause(failure, stream);
     detail.cause = cause.unwrap_or_default().to_owned();
     detail.step = step.unwrap_or_default().to_owned();
+    if detail.message.len() > REFUSAL_TEXT_BYTES_MAX {
+        detail.refusal.clear();
+    }
     let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
     while !detail.message.is_char_boundary(end) {
         end -= 1;
@@ -236,6 +246,38 @@ mod tests {
         }
     }
 
+    const FULL: Refusal<'_> =
+        Refusal::StreamFull { stream: "a b", count: 4, unit: "messages", limit: 5 };
+
+    #[test]
+    fn refusal_is_recognized_although_its_text_differs() {
+        let in_session = encode_failure(&FULL.into());
+        let in_status = failure_message(&to_status(&FULL.into())).unwrap();
+        for sent in [in_session, in_status] {
+            assert_eq!(sent.refusal, ["StreamFull", "a b", "4", "messages", "5"]);
+            let failure = decode_failure(pb::Failure { message: "no room".into(), ..sent });
+            assert_eq!(Refusal::of(&failure), Some(FULL));
+            assert_eq!(refusal::cause(&failure, None), Some("stream_full"));
+        }
+    }
+
+    #[test]
+    fn refusal_of_an_older_node_is_recognized_by_its_text() {
+        let message = "stream a b is full: 4 messages, limit 5".to_owned();
+        let sent = pb::Failure { code: Code::Overloaded as u32, message, ..Default::default() };
+        assert_eq!(Refusal::of(&decode_failure(sent)), Some(FULL));
+    }
+
+    #[test]
+    fn unknown_or_malformed_refusal_keeps_its_text() {
+        let failure = Failure::new(Code::NotFound, "something new");
+        for refusal in [&["TooNew", "1"][..], &["LeaseNotFound"], &["LeaseNotFound", "x"]] {
+            let refusal = refusal.iter().map(ToString::to_string).collect();
+            let sent = pb::Failure { refusal, ..encode_failure(&failure) };
+            assert_eq!(decode_failure(sent), failure);
+        }
+    }
+
     #[test]
     fn details_tell_the_outcome_and_when_to_retry() {
         let mut failure = Failure::new(Code::DiskFull, "no room");
@@ -254,14 +296,18 @@ mod tests {
         for (sign, length) in
             ["a", " ", "a "].into_iter().flat_map(|it| (0..60).map(move |n| (it, 40 * n)))
         {
-            for ticket in [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))] {
-                let failure = Failure::new(Code::Indeterminate, sign.repeat(length));
+            let text = sign.repeat(length);
+            let refusal = Refusal::LockLost { details: &text }.into();
+            let failures = [Failure::new(Code::Indeterminate, &text), refusal];
+            let tickets = [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))];
+            for (failure, ticket) in failures.iter().flat_map(|it| tickets.clone().map(|t| (it, t)))
+            {
                 let txn = Details {
                     ticket: ticket.as_deref(),
                     step: Some("parts[9].then[99]"),
                     stream: None,
                 };
-                let status = to_status_with(&failure, txn);
+                let status = to_status_with(failure, txn);
                 let response = status.clone().into_http::<()>();
                 let sizes = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32);
                 let bytes: usize = sizes.sum();

@@ -205,6 +205,7 @@ fn every_refusal_has_its_released_text_and_is_recognized_with_any_name() {
             let failure = Failure::new(code, text.replace("NAME", name));
             assert_eq!(Failure::from(refusal), failure);
             assert_eq!(underlying(&failure), Some(refusal));
+            assert_eq!(Refusal::decode(&refusal.encode()), Some(refusal));
             let has_twin = matches!(refusal, StreamNotFound { .. }) && name.contains("no consumer");
             assert_eq!(Refusal::of(&failure), (!has_twin).then_some(refusal));
             assert_eq!(Refusal::of(&Failure { code: Internal, ..failure }), None);
@@ -216,6 +217,20 @@ fn every_refusal_has_its_released_text_and_is_recognized_with_any_name() {
 fn every_refusal_is_in_the_released_list() {
     let listed: Vec<_> = released("").iter().map(|it| it.0.code_and_template().1).collect();
     assert_eq!(listed, TEMPLATES);
+}
+
+#[test]
+fn the_names_under_which_refusals_are_sent_stay() {
+    let names: Vec<_> = released("").iter().map(|it| it.0.encode().remove(0)).collect();
+    let sent = "KeyNotFound DuplicateKey OutOfBounds Overflow NotANumber IdReused \
+        ExpiryNeedsUpgrade DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
+        Leaderless StreamNotFound StreamFull StreamBlocked MessageLost StreamHasPartitions \
+        ConsumerNotFound TooManyConsumers OtherStreamExpected UserNameEmpty UserExists \
+        UserNotFound RoleNameEmpty RoleExists RoleNotFound RoleNotGranted PermissionNotGranted \
+        NoRootUser NoRootRole RootRequired ReservedKeyspace EmptyPermission InvalidImport \
+        AuthNotEnabled LoginFailed CertificateRequired InvalidToken ByteQuota HistoryQuota \
+        RateQuota WritesSlowed LeaseShare RangeTooLarge ShardShare";
+    assert_eq!(names.join(" "), sent);
 }
 
 #[test]
