@@ -8,7 +8,7 @@ use atoll_client::{
     ClusterStatus, ClusterUsage, NodeMode, NodeStatus, Region, ReplicaStatus, RoundTrips,
     UsableNames,
 };
-use atoll_cluster::Catalog;
+use atoll_cluster::{Catalog, ReportedState};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde_json::{Value, json};
 
@@ -107,7 +107,7 @@ fn node_row(status: &NodeStatus) -> Vec<String> {
         Ok(none) if none.is_empty() && status.facts.is_err() => ["down".to_owned(), String::new()],
         Err(_) => ["down".to_owned(), String::new()],
         Ok(replicas) => {
-            let leads = replicas.iter().filter(|r| r.state == "leader").count();
+            let leads = replicas.iter().filter(|r| r.state() == ReportedState::Leader).count();
             ["up".to_owned(), format!("{leads}/{}", replicas.len())]
         }
     });

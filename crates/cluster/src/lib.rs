@@ -33,6 +33,7 @@ pub mod lease_walk;
 pub mod placement;
 pub mod plan;
 pub mod quota;
+mod replica_status;
 pub mod report;
 pub mod request;
 pub mod reservation;
@@ -53,9 +54,9 @@ pub use descriptor::{Descriptor, Merge, Protocol, ReplicaMember, ShardOptions};
 pub use leaderless::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
+pub use replica_status::{FollowerStatus, ReplicaStatus, ReportedState};
 pub use request::{
-    CallerId, ConfirmedMembers, Consistency, FollowerStatus, Include, KeepAliveResponse,
-    LaneAddress, LeaseStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest,
-    ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
+    CallerId, ConfirmedMembers, Consistency, Include, KeepAliveResponse, LaneAddress, LeaseStatus,
+    RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
 };
 pub use stream::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};

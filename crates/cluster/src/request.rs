@@ -16,6 +16,7 @@ use bytes::Bytes;
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
 use crate::quota::{QuotaRequest, QuotaResponse};
+use crate::replica_status::ReplicaStatus;
 use crate::reservation::Reservation;
 use crate::scrub::{ScrubRequest, ScrubResponse};
 use crate::stream::{StreamQuery, StreamQueryResponse};
@@ -535,57 +536,6 @@ pub struct NodeHealth {
     pub damaged_values: u32,
     /// Describes a damaged table that no other node can repair.
     pub damaged_table: Option<String>,
-}
-
-/// One replica as its node sees it.
-#[derive(Clone, Debug, Default)]
-pub struct ReplicaStatus {
-    /// The node.
-    pub node: NodeId,
-    /// The shard.
-    pub shard: ShardId,
-    /// The shard's epoch there.
-    pub epoch: Epoch,
-    /// The current term.
-    pub term: Term,
-    /// The leader, if known.
-    pub leader: Option<NodeId>,
-    /// `leader`, `follower`, `candidate`, `learner`, `witness`, `joining`, `rebuilding`,
-    /// `installing`, `left`, `quarantined` or `leaderless`.
-    pub state: &'static str,
-    /// First entry kept in the log.
-    pub first_index: LogIndex,
-    /// Last entry in the log.
-    pub last_index: LogIndex,
-    /// Last entry known to be committed.
-    pub commit_index: LogIndex,
-    /// Last entry applied.
-    pub applied_index: LogIndex,
-    /// Last applied entry whose effects survive a power loss.
-    pub persisted_index: LogIndex,
-    /// The epoch that ordered its last split or step of a merge; zero until that is on disk.
-    pub shape_epoch: Epoch,
-    /// The shard's revision.
-    pub revision: Revision,
-    /// The oldest revision that all clients can read. The shard may keep more for an undo.
-    pub compacted: Revision,
-    /// The current membership.
-    pub members: Vec<Member>,
-    /// On the leader: what a pending membership change waits for; empty if there is none.
-    pub waits_for: String,
-    /// On the leader: the replication progress of each follower.
-    pub progress: Vec<FollowerStatus>,
-}
-
-/// A follower as its leader sees it.
-#[derive(Clone, Debug)]
-pub struct FollowerStatus {
-    /// The follower.
-    pub node: NodeId,
-    /// Its log equals the leader's up to here, durably.
-    pub matched: LogIndex,
-    /// `probe`, `replicate` or `snapshot`.
-    pub state: &'static str,
 }
 
 /// Identifies the members that a group has committed.

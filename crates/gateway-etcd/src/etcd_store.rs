@@ -14,7 +14,7 @@ use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Time};
 use atoll_client::Keyspace;
 use atoll_cluster::routing::avoid_for;
-use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, ReplicaStatus, ReportedState, RequestBody, ResponseBody};
 use atoll_runtime::driver::{LocalCaller, NodeContext};
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
@@ -129,7 +129,7 @@ impl EtcdStore {
         let mut caller = LocalCaller::new(self.ctx.clone());
         let answer = caller.call(self.shard, RequestBody::Status, STATUS_TIMEOUT).await;
         let status = match answer.body {
-            Ok(ResponseBody::Status(status)) if status.state != "witness" => status,
+            Ok(ResponseBody::Status(status)) if status.state() != ReportedState::Witness => status,
             // A node without data forwards its requests, and names itself as the leader.
             _ => {
                 let leader = if self.reaches_leader.load(Relaxed) { self.ctx.node.0 } else { 0 };
@@ -166,7 +166,7 @@ pub(super) fn follow(store: &Arc<EtcdStore>, keyspace: Keyspace) {
 async fn reaches_leader(store: &EtcdStore, keyspace: &Keyspace) -> bool {
     // A status does not wake an idle shard. A read also finds the leader if another node is it.
     if let Ok(ResponseBody::Status(status)) = keyspace.ask(RequestBody::Status).await
-        && status.state == "leader"
+        && status.state() == ReportedState::Leader
     {
         store.observe_compaction(status.compacted);
         return true;

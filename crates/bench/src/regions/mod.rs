@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use atoll_client::{
     Client, Keys, Keyspace, KeyspaceSpec, NewMessage, Protocol, RegionPolicy, StreamOptions,
 };
+use atoll_cluster::ReportedState;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -220,7 +221,7 @@ async fn lose_home(dev: &Dev, local: &Client, far: &Client) -> Result<()> {
             .replicas_of(home)
             .await?
             .iter()
-            .any(|it| it.shard == shard.shard && it.state == "leader")
+            .any(|it| it.shard == shard.shard && it.state() == ReportedState::Leader)
         {
             sleep(POLL).await;
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_client::{Client, KeyspaceSpec, NodeId, Options};
+use atoll_cluster::ReportedState;
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -122,8 +123,10 @@ impl Cluster {
     pub(super) async fn shards(&self, name: &str) -> Result<Vec<Shard>> {
         let status = self.client.cluster_status().await?;
         let replicas = status.nodes.iter().flat_map(|node| node.replicas.iter().flatten());
-        let leaders: BTreeMap<_, _> =
-            replicas.filter(|it| it.state == "leader").map(|it| (it.shard, it.node)).collect();
+        let leaders: BTreeMap<_, _> = replicas
+            .filter(|it| it.state() == ReportedState::Leader)
+            .map(|it| (it.shard, it.node))
+            .collect();
         let shards = self.client.describe_keyspace(name).await?.shards.into_iter().zip(0..);
         let shards = shards.map(|(shard, at)| Shard {
             first_key: at * KEYS_PER_SHARD,

@@ -29,7 +29,7 @@ use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
 use atoll_cluster::descriptor::votes;
 use atoll_cluster::plan::{Change, KeyspaceSpec, Settings};
-use atoll_cluster::{Descriptor, ReplicaStatus};
+use atoll_cluster::{Descriptor, ReplicaStatus, ReportedState};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -81,7 +81,7 @@ impl ClusterStatus {
     #[must_use]
     pub fn lag(&self, replica: &ReplicaStatus) -> Option<u64> {
         let all = self.nodes.iter().filter_map(|n| n.replicas.as_ref().ok()).flatten();
-        let leads = all.filter(|r| r.shard == replica.shard && r.state == "leader");
+        let leads = all.filter(|r| r.shard == replica.shard && r.state() == ReportedState::Leader);
         let leader = leads.max_by_key(|r| r.term)?;
         Some(leader.commit_index.0.saturating_sub(replica.applied_index.0))
     }
@@ -89,7 +89,7 @@ impl ClusterStatus {
     /// [`ClusterStatus::lag`] for many replicas: it finds all leaders once.
     pub fn lags(&self) -> impl Fn(&ReplicaStatus) -> Option<u64> + use<> {
         let all = self.nodes.iter().filter_map(|n| n.replicas.as_ref().ok()).flatten();
-        let mut leaders: Vec<_> = all.filter(|r| r.state == "leader").collect();
+        let mut leaders: Vec<_> = all.filter(|r| r.state() == ReportedState::Leader).collect();
         leaders.sort_by_key(|r| r.term);
         let commits: BTreeMap<_, _> = leaders.iter().map(|r| (r.shard, r.commit_index)).collect();
         move |it| Some(commits.get(&it.shard)?.0.saturating_sub(it.applied_index.0))

@@ -6,7 +6,7 @@ use atoll_api::Op;
 use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::plan::{KeyspaceSpec, in_sync};
-use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{ReplicaStatus, ReportedState, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
 use crate::admin::KeyspaceInfo;
@@ -83,7 +83,7 @@ impl Client {
                 let refused = refuse(format!("node {from}: {}", failure.message));
                 return refused.map_err(|it| Failure { retry: RETRY_LATER, ..it });
             }
-            Ok(status) if status.state == "leader" => {
+            Ok(status) if status.state() == ReportedState::Leader => {
                 return refuse(format!("node {from} is its primary already"));
             }
             Ok(status) if !has_data(&status) => {
@@ -135,5 +135,11 @@ impl Client {
 }
 
 fn has_data(status: &ReplicaStatus) -> bool {
-    matches!(status.state, "leader" | "follower" | "candidate" | "learner")
+    matches!(
+        status.state(),
+        ReportedState::Leader
+            | ReportedState::Follower
+            | ReportedState::Candidate
+            | ReportedState::Learner
+    )
 }

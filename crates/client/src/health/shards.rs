@@ -7,7 +7,7 @@ use atoll_client_lite::ClusterStatus;
 use atoll_cluster::descriptor::votes;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_cluster::usage::ClusterUsage;
-use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus};
+use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus, ReportedState};
 use atoll_text::finding::{Finding, Level};
 
 use super::links::Links;
@@ -93,7 +93,7 @@ fn check_availability(
     let total = votes(shard);
     let up = voters(shard).filter(|node| replicas.iter().any(|it| it.node == *node)).count();
     let is_installing =
-        |node| replicas.iter().any(|it| it.node == node && it.state == "installing");
+        |node| replicas.iter().any(|it| it.node == node && it.state() == ReportedState::Installing);
     let installing = voters(shard).filter(|node| is_installing(*node)).count();
     let counts = format!("{up} of {total} replicas are up");
     if up == 0 || (protocol == Protocol::Raft && up <= total / 2) {
@@ -110,7 +110,7 @@ fn check_availability(
 }
 
 fn leader<'a>(replicas: &[&'a ReplicaStatus]) -> Option<&'a ReplicaStatus> {
-    replicas.iter().copied().filter(|r| r.state == "leader").max_by_key(|r| r.term)
+    replicas.iter().copied().filter(|r| r.state() == ReportedState::Leader).max_by_key(|r| r.term)
 }
 
 fn check_replicas(replicas: &[&ReplicaStatus], usage: &ClusterUsage) -> Vec<(Level, String)> {
@@ -119,9 +119,11 @@ fn check_replicas(replicas: &[&ReplicaStatus], usage: &ClusterUsage) -> Vec<(Lev
     let is_gaining = |node| usage.catch_ups.get(&node).is_some_and(|it| it.time_left.is_some());
     let check = |replica: &&ReplicaStatus| {
         let lag = commit.unwrap_or(0).saturating_sub(replica.applied_index.0);
-        let (level, text) = match replica.state {
-            "quarantined" => (Level::Bad, "has a quarantined replica: see its log".to_owned()),
-            "joining" | "rebuilding" | "installing" => {
+        let (level, text) = match replica.state() {
+            ReportedState::Quarantined => {
+                (Level::Bad, "has a quarantined replica: see its log".to_owned())
+            }
+            state if state.is_copying() => {
                 (Level::Warn, "is copying a replica: wait before you stop a node".to_owned())
             }
             _ if let (Some(leader), None) = (leader, replica.leader) => {
@@ -176,10 +178,8 @@ fn check_next_failure(
     replicas: &[&ReplicaStatus],
     links: &Links,
 ) -> Option<(Level, String)> {
-    let is_intact = |it: &&&ReplicaStatus| {
-        !matches!(it.state, "quarantined" | "joining" | "rebuilding" | "installing")
-    };
-    let intact: BTreeSet<NodeId> = replicas.iter().filter(is_intact).map(|it| it.node).collect();
+    let intact: BTreeSet<NodeId> =
+        replicas.iter().filter(|it| it.state().is_intact()).map(|it| it.node).collect();
     let in_sync = catalog.in_sync(shard.shard);
     let is_usable = |node: &NodeId| {
         intact.contains(node) && in_sync.is_none_or(|record| record.nodes.contains(node))

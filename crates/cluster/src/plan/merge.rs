@@ -20,7 +20,7 @@ use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, MoveReason};
 use crate::descriptor::{Descriptor, Merge, ReplicaMember};
 use crate::placement::Rules;
-use crate::request::ReplicaStatus;
+use crate::replica_status::{ReplicaStatus, ReportedState};
 
 /// What a merge needs next.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -169,7 +169,8 @@ pub fn next(catalog: &Catalog, left: ShardId, statuses: &[ReplicaStatus]) -> Ste
     let is_absorbing = |left: &&Descriptor| matches!(left.merge, Some(Merge::Absorbing { .. }));
     let Some(left) = catalog.live_shard(left).filter(is_absorbing) else { return Step::Done };
     // Witnesses are a minority, so a majority includes a replica with data.
-    let is_done = |s: &ReplicaStatus| s.shape_epoch >= left.epoch || s.state == "witness";
+    let is_done =
+        |s: &ReplicaStatus| s.shape_epoch >= left.epoch || s.state() == ReportedState::Witness;
     match quorum_waits_for(catalog, left, statuses, is_done) {
         missing if missing.is_empty() => Step::Change(write(catalog, [with(left, None)])),
         missing => Step::Wait(missing),

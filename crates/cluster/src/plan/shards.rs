@@ -14,7 +14,7 @@ use super::{not_bootstrapped, put, unchanged};
 use crate::catalog::check::TEMPORARY;
 use crate::catalog::{Catalog, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol};
-use crate::request::ReplicaStatus;
+use crate::replica_status::ReplicaStatus;
 
 /// The maximum number of shards in a cluster; dropped and merged ones don't count.
 pub const SHARDS_OF_CLUSTER_MAX: usize = 10_000;
@@ -86,9 +86,7 @@ pub fn split_waits_for(
     statuses: &[ReplicaStatus],
 ) -> Vec<NodeId> {
     // A replica that lost its engine still reports the index at which its log begins.
-    let has_state =
-        |state| !matches!(state, "joining" | "rebuilding" | "installing" | "quarantined");
-    let is_done = |it: &ReplicaStatus| it.persisted_index >= CHILD_START && has_state(it.state);
+    let is_done = |it: &ReplicaStatus| it.persisted_index >= CHILD_START && it.state().is_intact();
     quorum_waits_for(catalog, child, statuses, is_done)
 }
 

@@ -8,6 +8,7 @@ use atoll_base::{Failure, NodeId, Role, Time};
 use crate::catalog::Catalog;
 use crate::catalog::operation::{Goal, MemberGoal};
 use crate::descriptor::{Descriptor, voters};
+use crate::replica_status::ReportedState;
 use crate::request::ResponseBody;
 
 /// Decides which nodes are asked for their status, and when. Each has its own schedule, so that
@@ -55,7 +56,8 @@ impl LeaderSearch {
         now: Time,
     ) -> Option<NodeId> {
         self.due.insert(node, now.after(Self::PAUSE));
-        matches!(response, Ok(ResponseBody::Status(it)) if it.state == "leader").then_some(node)
+        matches!(response, Ok(ResponseBody::Status(it)) if it.state() == ReportedState::Leader)
+            .then_some(node)
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Epoch, Failure, Feature, NodeId, Role, ShardId, injected_bug};
-use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
@@ -14,6 +13,7 @@ use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::{balance, members, operation};
 use atoll_cluster::report::Reports;
 use atoll_cluster::request::ResponseBody;
+use atoll_cluster::{ConfirmedMembers, ReportedState};
 
 use super::pass::{
     CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait,
@@ -192,7 +192,7 @@ impl Pass<'_> {
         // A leader of an older build gives a witness its vote before the witness can use it.
         if goal == MemberGoal::Add(Role::Witness) {
             let state = match self.ask((id, Some(node), Query::Status))? {
-                Ok(ResponseBody::Status(it)) if it.state != "witness" => {
+                Ok(ResponseBody::Status(it)) if it.state() != ReportedState::Witness => {
                     format!("it is {}", it.state)
                 }
                 Ok(_) => return Ok(()),

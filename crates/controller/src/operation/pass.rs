@@ -10,8 +10,8 @@ use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::balance::Move;
 use atoll_cluster::catalog::operation::{Goal, Operation};
 use atoll_cluster::descriptor::Descriptor;
-use atoll_cluster::plan;
-use atoll_cluster::request::{ConfirmedMembers, Include, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::request::{ConfirmedMembers, Include, RequestBody, ResponseBody};
+use atoll_cluster::{ReplicaStatus, plan};
 
 use crate::balance::COPIES_PER_NODE_MAX;
 

@@ -106,8 +106,7 @@ fn fault(node: NodeId, status: &Response) -> Option<String> {
             Some(format!("the disk of node {node} hangs"))
         }
         Ok(ResponseBody::Status(it)) => {
-            let is_unusable =
-                matches!(it.state, "quarantined" | "joining" | "rebuilding" | "installing");
+            let is_unusable = !it.state().is_intact();
             is_unusable.then(|| format!("the replica on node {node} is {}", it.state))
         }
         Err(failure) if is_unreachable(failure) => Some(format!("node {node} does not answer")),

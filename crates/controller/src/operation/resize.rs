@@ -11,7 +11,8 @@ use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::merge::{self, MemberStep, Step};
 use atoll_cluster::plan::{self, balance, members, operation};
 use atoll_cluster::report::waits_for_backup;
-use atoll_cluster::request::{ReplicaStatus, ResponseBody};
+use atoll_cluster::request::ResponseBody;
+use atoll_cluster::{ReplicaStatus, ReportedState};
 use bytes::Bytes;
 
 use super::pass::{
@@ -180,7 +181,7 @@ impl Pass<'_> {
         let commit = statuses.iter().map(|it| it.commit_index.0).max().unwrap_or_default();
         for it in statuses {
             let (node, lag) = (it.node, commit.saturating_sub(it.applied_index.0));
-            if ["joining", "rebuilding", "installing"].contains(&it.state) {
+            if it.state().is_copying() {
                 return Err(refusal(format!("the replica on node {node} is {}", it.state)).into());
             } else if lag > LAG_MAX {
                 return Err(refusal(format!("node {node} is {lag} entries behind")).into());
@@ -195,8 +196,13 @@ impl Pass<'_> {
         let statuses = self.statuses(&replicas(shard))?;
         let commit = statuses.iter().map(|it| it.commit_index.0).max().unwrap_or_default();
         let is_current = |it: &ReplicaStatus| {
-            matches!(it.state, "leader" | "follower" | "learner" | "witness")
-                && commit.saturating_sub(it.applied_index.0) <= LAG_MAX
+            matches!(
+                it.state(),
+                ReportedState::Leader
+                    | ReportedState::Follower
+                    | ReportedState::Learner
+                    | ReportedState::Witness
+            ) && commit.saturating_sub(it.applied_index.0) <= LAG_MAX
         };
         let works = |node| statuses.iter().any(|it| it.node == node && is_current(it));
         if !members::can_commit(self.catalog, shard, works) {

@@ -25,7 +25,7 @@ impl Lane {
         replicas.extend(self.leaderless.statuses(&self.turn).map(|it| ReplicaReport {
             shard: it.shard,
             epoch: it.epoch,
-            is_ready: !matches!(it.state, "quarantined" | "joining" | "rebuilding" | "installing"),
+            is_ready: it.state().is_intact(),
             waiting_for: it.waits_for,
             ..ReplicaReport::default()
         }));

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time, VersionVector};
-use atoll_cluster::{Descriptor, ReplicaStatus, ShardRequest};
+use atoll_cluster::{Descriptor, ReplicaStatus, ReportedState, ShardRequest};
 use atoll_replica::{CoreWrite, ExchangeMessage};
 use atoll_storage::{Engine, WrittenEntry};
 
@@ -201,7 +201,7 @@ impl LeaderlessReplicas {
 
     pub(crate) fn merges_snapshot(&self, shard: ShardId) -> bool {
         let phase = self.replicas.get(&shard).map(|it| &it.phase);
-        matches!(phase, Some(Phase::Running(it)) if it.state() == "installing")
+        matches!(phase, Some(Phase::Running(it)) if it.state() == ReportedState::Installing)
     }
 
     fn phase_mut(&mut self, shard: ShardId) -> Option<&mut Phase> {

@@ -9,7 +9,7 @@
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time};
 use atoll_cluster::report::WAITING_FOR_ANOTHER_SNAPSHOT;
-use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ShardRequest};
+use atoll_cluster::{Descriptor, ReplicaStatus, ReportedState, RequestBody, ShardRequest};
 use atoll_raft::Member;
 use atoll_replica::CoreWrite;
 use atoll_replica::leaderless::{Members, TERM};
@@ -266,12 +266,15 @@ impl Replica {
         let Descriptor { shard, epoch, ref members, .. } = self.descriptor;
         let members = members.iter().map(|m| Member { node: m.node, role: m.role }).collect();
         let state = match &self.phase {
-            Phase::Running(it) if it.is_serving() && it.needs_snapshot(turn.now) => "installing",
+            Phase::Running(it) if it.is_serving() && it.needs_snapshot(turn.now) => {
+                ReportedState::Installing
+            }
             Phase::Running(running) => running.state(),
-            Phase::Opening(..) => "joining",
-            Phase::Stopped(_) => "quarantined",
-            _ => "removed",
+            Phase::Opening(..) => ReportedState::Joining,
+            Phase::Stopped(_) => ReportedState::Quarantined,
+            _ => ReportedState::Removed,
         };
+        let state = state.name();
         let node = turn.config.node;
         let mut status = ReplicaStatus { node, shard, epoch, state, members, ..Default::default() };
         if let Phase::Running(running) = &self.phase {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::{Epoch, Feature, LogIndex, NodeId, ShardId, Time, VersionVector};
-use atoll_cluster::Descriptor;
+use atoll_cluster::{Descriptor, ReportedState};
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{DeleteSteps, Lifecycle, VersionState};
@@ -277,14 +277,14 @@ impl Running {
     }
 
     /// The state shown in status output.
-    pub(super) fn state(&self) -> &'static str {
+    pub(super) fn state(&self) -> ReportedState {
         match self.store.state().lifecycle {
-            _ if self.is_serving() => "leaderless",
-            _ if !self.group.members().contains(self.group.id().node) => "removed",
-            _ if self.group.is_paused() => "installing",
-            Lifecycle::Joining => "joining",
-            Lifecycle::Rebuilding => "rebuilding",
-            Lifecycle::Ready | Lifecycle::Retired => "learner",
+            _ if self.is_serving() => ReportedState::Leaderless,
+            _ if !self.group.members().contains(self.group.id().node) => ReportedState::Removed,
+            _ if self.group.is_paused() => ReportedState::Installing,
+            Lifecycle::Joining => ReportedState::Joining,
+            Lifecycle::Rebuilding => ReportedState::Rebuilding,
+            Lifecycle::Ready | Lifecycle::Retired => ReportedState::Learner,
         }
     }
 }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use atoll_base::{ShardId, VersionVector};
+use atoll_cluster::ReportedState;
 use atoll_cluster::scrub::{ScrubPosition, ScrubResponse};
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::UpdatePlace;
@@ -27,10 +28,11 @@ use crate::turn::TurnContext;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LeaderlessReplicas {
-    /// The replica, if it has caught up and its rows match its vector.
+    /// Returns the replica if it has caught up. Only then do its rows match its version vector.
     fn readable(&self, shard: ShardId) -> Option<&Running> {
         let Phase::Running(running) = &self.replicas.get(&shard)?.phase else { return None };
-        matches!(running.state(), "leaderless" | "learner").then_some(running)
+        matches!(running.state(), ReportedState::Leaderless | ReportedState::Learner)
+            .then_some(running)
     }
 
     pub(crate) fn begin_hash(&self, shard: ShardId, turn: &TurnContext) -> Option<ReplicaHash> {
@@ -43,9 +45,14 @@ impl LeaderlessReplicas {
         Some(hash)
     }
 
-    /// Once the replica has the updates of `target`, applies those that the view lacks to the hash.
-    /// The rows depend only on the set of updates (LEADERLESS-5). `None` if they have left the log,
-    /// or if one deletes too much for a turn.
+    /// Makes the hash cover exactly the updates of `target`, so that replicas can compare hashes.
+    ///
+    /// Each replica began its hash on a view with other updates. So it replays the missing ones from
+    /// its log on that view, and corrects the hash for each row that changes. Replicas with the same
+    /// updates have the same rows (LEADERLESS-5). Nothing happens until the log has all of `target`.
+    ///
+    /// Returns `None` if the hash can't be completed, because an update has left the log or deletes
+    /// too much for one turn.
     pub(crate) fn advance_hash(
         &self,
         shard: ShardId,

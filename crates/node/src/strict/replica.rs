@@ -8,7 +8,7 @@ use atoll_api::{BatchReader, BatchWriter, Command, KeyRange, Op, TxnStep};
 use atoll_base::{
     Code, Epoch, Failure, Happened, LogIndex, NodeId, Revision, ShardId, Term, Time, injected_bug,
 };
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::{Catalog, Descriptor, ReportedState};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{OnDamage, StateMachine};
@@ -566,21 +566,21 @@ impl Replica {
     }
 
     /// The state shown in status output.
-    pub(crate) fn state_name(&self, node: NodeId) -> &'static str {
+    pub(crate) fn reported_state(&self, node: NodeId) -> ReportedState {
         let core = self.group.core();
         match (&self.condition, &self.incoming, core.role()) {
-            (ReplicaState::Quarantined { .. }, _, _) => "quarantined",
-            (_, Some(_), _) => "installing",
-            (_, _, CoreRole::Leader) => "leader",
-            _ if !self.is_member(node) => "removed",
-            _ if self.is_uninitialized => "joining",
-            (ReplicaState::Witness, _, _) => "witness",
-            (ReplicaState::Rebuilding { .. }, _, _) => "rebuilding",
+            (ReplicaState::Quarantined { .. }, _, _) => ReportedState::Quarantined,
+            (_, Some(_), _) => ReportedState::Installing,
+            (_, _, CoreRole::Leader) => ReportedState::Leader,
+            _ if !self.is_member(node) => ReportedState::Removed,
+            _ if self.is_uninitialized => ReportedState::Joining,
+            (ReplicaState::Witness, _, _) => ReportedState::Witness,
+            (ReplicaState::Rebuilding { .. }, _, _) => ReportedState::Rebuilding,
             // Without a leader nothing rebuilds it, and a forced recovery may need its state.
-            _ if core.is_reporting_loss() => "rebuilding",
-            _ if core.membership().role(node) == Some(Role::Learner) => "learner",
-            (_, _, CoreRole::Follower) => "follower",
-            (_, _, CoreRole::PreCandidate | CoreRole::Candidate) => "candidate",
+            _ if core.is_reporting_loss() => ReportedState::Rebuilding,
+            _ if core.membership().role(node) == Some(Role::Learner) => ReportedState::Learner,
+            (_, _, CoreRole::Follower) => ReportedState::Follower,
+            (_, _, CoreRole::PreCandidate | CoreRole::Candidate) => ReportedState::Candidate,
         }
     }
 

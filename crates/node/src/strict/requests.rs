@@ -647,7 +647,7 @@ impl Replica {
             epoch: self.descriptor.epoch,
             term: core.term(),
             leader: core.leader(),
-            state: self.state_name(node),
+            state: self.reported_state(node).name(),
             first_index: self.group.first_index(),
             last_index: self.group.last_index(),
             commit_index: core.commit(),

@@ -11,7 +11,7 @@ use atoll_base::{Feature, NodeId, ShardId};
 use atoll_client::{Client, ClusterStatus};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{CatchUp, LAG_BYTES_MAX};
-use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{Descriptor, ReplicaStatus, ReportedState, RequestBody, ResponseBody};
 use atoll_runtime::driver::NodeContext;
 use axum::Router;
 use axum::extract::State;
@@ -66,14 +66,14 @@ impl Probe {
     async fn check_replica(&mut self, shard: &Descriptor) -> Result<(), String> {
         let replica = self.status(self.ctx.node, shard.shard).await?;
         if shard.protocol.is_hashed() {
-            if !matches!(replica.state, "leaderless" | "learner") {
+            if !matches!(replica.state(), ReportedState::Leaderless | ReportedState::Learner) {
                 return Err(format!("the replica is {}", replica.state));
             }
             return self.check_majority(shard).await;
         }
         // A backup that is not in sync could not take over from its primary.
         let in_sync = self.client.in_sync(shard.shard);
-        if replica.state != "learner"
+        if replica.state() != ReportedState::Learner
             && in_sync.is_some_and(|set| !set.nodes.contains(&replica.node))
         {
             return Err("the replica is not in sync".to_owned());
@@ -113,7 +113,8 @@ impl Probe {
         let (mut serving, replicas) = (0, shard.members.len());
         for member in &shard.members {
             let status = self.status(member.node, shard.shard).await;
-            serving += usize::from(status.is_ok_and(|status| status.state == "leaderless"));
+            serving +=
+                usize::from(status.is_ok_and(|status| status.state() == ReportedState::Leaderless));
             if serving > replicas / 2 {
                 return Ok(());
             }
@@ -137,10 +138,16 @@ impl Probe {
 }
 
 fn compare(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Result<(), String> {
-    if !matches!(replica.state, "leader" | "follower" | "learner" | "witness") {
+    if !matches!(
+        replica.state(),
+        ReportedState::Leader
+            | ReportedState::Follower
+            | ReportedState::Learner
+            | ReportedState::Witness
+    ) {
         return Err(format!("the replica is {}", replica.state));
     }
-    if leader.state != "leader" {
+    if leader.state() != ReportedState::Leader {
         return Err(format!("node {} is no longer the leader", leader.node));
     }
     match leader.commit_index.0.saturating_sub(replica.applied_index.0) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_base::{Revision, ShardId};
 use atoll_client::Client;
 use atoll_cluster::plan::dropped;
-use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Descriptor, ReportedState, RequestBody, ResponseBody};
 use atoll_node::records;
 use atoll_runtime::driver::NodeContext;
 
@@ -56,7 +56,7 @@ async fn check_catalog_replica(
     if records::has_remains(&*ctx.engine, ShardId::SYSTEM)? {
         let status = client.ask_node(ctx.node, ShardId::SYSTEM, RequestBody::Status, PAUSE).await?;
         let is_current = matches!(status, ResponseBody::Status(it)
-            if it.revision >= through || it.state == "witness");
+            if it.revision >= through || it.state() == ReportedState::Witness);
         anyhow::ensure!(is_current, "the local replica of the catalog is behind");
     }
     Ok(())

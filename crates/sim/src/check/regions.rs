@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_base::{NodeId, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::balance::MoveReason;
 use atoll_cluster::placement::Placement;
-use atoll_cluster::{Catalog, Descriptor, ReplicaMember, ReplicaStatus};
+use atoll_cluster::{Catalog, Descriptor, ReplicaMember, ReplicaStatus, ReportedState};
 
 use crate::regions::{Expected, Regions};
 
@@ -108,8 +108,10 @@ impl Expectations {
         for (i, (_, expected)) in due {
             let of = |shard: ShardId| replicas.iter().filter(move |it| it.shard == shard);
             let is_met = match expected {
-                Expected::LedIn(shard, region) => of(*shard)
-                    .any(|it| it.state == "leader" && regions.nodes.get(&it.node) == Some(region)),
+                Expected::LedIn(shard, region) => of(*shard).any(|it| {
+                    it.state() == ReportedState::Leader
+                        && regions.nodes.get(&it.node) == Some(region)
+                }),
                 Expected::KeepsTerm(shard) => {
                     let term = of(*shard).map(|it| it.term.0).max().unwrap_or(0);
                     self.seen.entry(i).or_insert((term, now)).0 == term

@@ -166,5 +166,5 @@ fn has_missed_reshape(map: &Catalog, shard: ShardId, statuses: &[ReplicaStatus])
 fn can_serve_alone(status: &ReplicaStatus, shard: &Descriptor) -> bool {
     status.shard == shard.shard
         && shard.role_of(status.node) == Some(Role::Voter)
-        && !matches!(status.state, "quarantined" | "joining" | "rebuilding" | "installing")
+        && status.state().is_intact()
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, VersionVector};
-use atoll_cluster::{Descriptor, ReplicaStatus};
+use atoll_cluster::{Descriptor, ReplicaStatus, ReportedState};
 use atoll_node::Input;
 use atoll_raft::Role;
 use atoll_storage::MemDisk;
@@ -191,8 +191,12 @@ impl World {
             let status = self.status(node.id);
             let is_healthy = match (shard.role_of(node.id), &status) {
                 (Some(role), Some(it)) => {
-                    let wanted = if role == Role::Voter { "leaderless" } else { "learner" };
-                    it.state == wanted && it.epoch == shard.epoch && it.waits_for.is_empty()
+                    let wanted = if role == Role::Voter {
+                        ReportedState::Leaderless
+                    } else {
+                        ReportedState::Learner
+                    };
+                    it.state() == wanted && it.epoch == shard.epoch && it.waits_for.is_empty()
                 }
                 (role, status) => role.is_none() && status.is_none() && node.running.is_some(),
             };

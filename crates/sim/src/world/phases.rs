@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::{Feature, NodeId, ShardId, Time};
-use atoll_cluster::ReplicaStatus;
+use atoll_cluster::{ReplicaStatus, ReportedState};
 use atoll_raft::Role;
 
 use super::node::SimNode;
@@ -250,7 +250,7 @@ impl World {
                 for status in node.lanes().flat_map(|lane| lane.statuses()) {
                     // A witness has no revisions; it only has to be initialized.
                     let is_behind = match self.shell.descriptor(shard)?.role_of(node.id) {
-                        Some(Role::Witness) => status.state != "witness",
+                        Some(Role::Witness) => status.state() != ReportedState::Witness,
                         _ => status.revision < *revision,
                     };
                     if status.shard == shard && is_behind && self.is_member(node.id, shard) {
@@ -317,6 +317,6 @@ impl World {
 
     fn progress_of(&self, shard: ShardId) -> Vec<ReplicaStatus> {
         let statuses = self.nodes.iter().flat_map(SimNode::lanes).flat_map(|lane| lane.statuses());
-        statuses.filter(|s| s.shard == shard && s.state == "leader").collect()
+        statuses.filter(|s| s.shard == shard && s.state() == ReportedState::Leader).collect()
     }
 }

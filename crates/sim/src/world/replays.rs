@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use atoll_base::{LogIndex, NodeId, ShardId, Time, cov_mark};
-use atoll_cluster::ReplicaStatus;
+use atoll_cluster::{ReplicaStatus, ReportedState};
 use atoll_node::knobs;
 
 use super::LIVENESS_BOUND;
@@ -36,7 +36,7 @@ impl SlowReplays {
         for follower in &all {
             let group = all.iter().filter(|it| it.shard == follower.shard);
             let commit = group.map(|it| it.commit_index).max().unwrap_or_default();
-            if follower.state != "leaderless" && follower.last_index < commit {
+            if follower.state() != ReportedState::Leaderless && follower.last_index < commit {
                 self.lacked.insert((follower.node, follower.shard), follower.last_index..commit);
             }
         }

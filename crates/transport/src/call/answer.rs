@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use atoll_api::{IntentReply, LockReply, Place, Reply};
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term};
-use atoll_cluster::{ConfirmedMembers, FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
+use atoll_cluster::{
+    ConfirmedMembers, FollowerStatus, ReplicaStatus, ReportedState, ResponseBody, ShardResponse,
+};
 use atoll_wire::v1 as pb;
 
 use super::encoded;
@@ -282,25 +284,9 @@ fn decode_status(wire: pb::StatusResponse) -> Result<ReplicaStatus, Failure> {
     })
 }
 
-/// Maps a state name to a static string. The names are for display; a newer server may have more.
+/// Maps the name of a replica's or follower's state to a static string.
 fn known_state(name: &str) -> &'static str {
-    const STATES: [&str; 15] = [
-        "leader",
-        "follower",
-        "candidate",
-        "learner",
-        "leaderless",
-        "witness",
-        "joining",
-        "rebuilding",
-        "installing",
-        "removed",
-        // The first release's name for `removed`.
-        "left",
-        "quarantined",
-        "probe",
-        "replicate",
-        "snapshot",
-    ];
-    STATES.into_iter().find(|s| *s == name).unwrap_or("other")
+    // `left` is the first release's name for `removed`. The others are states of followers.
+    let found = ["left", "probe", "replicate", "snapshot"].into_iter().find(|it| *it == name);
+    found.unwrap_or_else(|| ReportedState::from_name(name).name())
 }

@@ -172,9 +172,8 @@ impl ClusterCheck {
     async fn is_rebuilt(&self, node: NodeId, since: Instant) -> bool {
         let Ok(status) = self.client.cluster_status().await else { return false };
         let Some(it) = status.nodes.iter().find(|it| it.node.id == node) else { return false };
-        let is_copying = |state| matches!(state, "joining" | "rebuilding" | "installing");
         it.facts.as_ref().is_ok_and(|facts| facts.uptime < since.elapsed())
-            && it.replicas.as_ref().is_ok_and(|all| !all.iter().any(|it| is_copying(it.state)))
+            && it.replicas.as_ref().is_ok_and(|all| !all.iter().any(|it| it.state().is_copying()))
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use atoll_base::{LaneId, LogIndex, NodeId, ShardId};
-use atoll_cluster::ReplicaStatus;
+use atoll_cluster::{ReplicaStatus, ReportedState};
 use atoll_node::StoredCounts;
 
 use crate::mutex::lock;
@@ -36,18 +36,19 @@ pub struct RaftState {
 impl ReplicaStats {
     pub(crate) fn report(&self, lane: LaneId, replicas: &[ReplicaStatus], stored: StoredCounts) {
         let mut report = Report { stored, ..Report::default() };
-        for replica in replicas.iter().filter(|replica| replica.state != "removed") {
+        for replica in replicas.iter().filter(|replica| replica.state() != ReportedState::Removed) {
             report.replicas += 1;
-            if replica.state != "leaderless" {
+            if replica.state() != ReportedState::Leaderless {
                 let (committed, applied) = (replica.commit_index, replica.applied_index);
                 // A quarantined replica keeps the last leader that it knew.
-                let leader = replica.leader.filter(|_| replica.state != "quarantined");
+                let leader =
+                    replica.leader.filter(|_| replica.state() != ReportedState::Quarantined);
                 let state = RaftState { leader, committed, applied };
                 report.shards.insert(replica.shard, state);
             }
-            match replica.state {
-                "quarantined" => report.quarantined += 1,
-                "follower" | "candidate" | "witness" => {
+            match replica.state() {
+                ReportedState::Quarantined => report.quarantined += 1,
+                ReportedState::Follower | ReportedState::Candidate | ReportedState::Witness => {
                     report.without_leader += u64::from(replica.leader.is_none());
                 }
                 _ => {}
