@@ -5,12 +5,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use atoll_client::{Client, Code, Failure, Keyspace, Options, Secret, Tls};
-use atoll_cluster::catalog::region::Region;
 use atoll_text::quantity;
 use atoll_transport::tls::NODE_NAME;
 use clap::Args;
 
-use super::context::{Context, Contexts};
+use super::context::{Context, Contexts, check_user_name, region_of};
 use super::exit::Problem;
 use super::output::Format;
 use super::{guard, password};
@@ -192,21 +191,6 @@ impl EndpointArgs {
         };
         builder.options(options).connect().await.map_err(|failure| explain(failure, advice))
     }
-}
-
-/// Parses `--region`. An empty name, such as that of an empty variable, is none.
-pub(crate) fn region_of(name: Option<&str>) -> Result<Option<Region>, Problem> {
-    let region = name.filter(|name| !name.is_empty()).map(str::parse).transpose();
-    region.map_err(|failure: Failure| Problem::usage(format!("--region: {}", failure.message)))
-}
-
-/// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.
-pub(crate) fn check_user_name(name: &str) -> Result<(), Problem> {
-    if name.contains(':') {
-        let text = "user name must not contain a colon: use the password prompt or a file";
-        return Err(Problem::usage(text));
-    }
-    Ok(())
 }
 
 /// Reads the password once, even if a command connects several times.

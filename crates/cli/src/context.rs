@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use atoll_client::Failure;
+use atoll_cluster::catalog::region::Region;
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 
@@ -85,8 +87,8 @@ impl ContextArgs {
         let done = match self.command {
             ContextCommand::List { output } => return file.list(output).map(|()| Ended::Success),
             ContextCommand::Add { name, context } => {
-                context.user.as_deref().map(super::connect::check_user_name).transpose()?;
-                super::connect::region_of(context.region.as_deref())?;
+                context.user.as_deref().map(check_user_name).transpose()?;
+                region_of(context.region.as_deref())?;
                 let old = file.contexts.insert(name.clone(), context);
                 format!("context {name} {}", if old.is_some() { "replaced" } else { "added" })
             }
@@ -167,4 +169,19 @@ pub(crate) fn path() -> Option<PathBuf> {
 /// Makes a path absolute, because a context is used from any working directory.
 fn absolute(path: &str) -> io::Result<PathBuf> {
     std::fs::metadata(path).and_then(|_| std::path::absolute(path))
+}
+
+/// Parses `--region`. An empty name, such as that of an empty variable, is none.
+pub(crate) fn region_of(name: Option<&str>) -> Result<Option<Region>, Problem> {
+    let region = name.filter(|name| !name.is_empty()).map(str::parse).transpose();
+    region.map_err(|failure: Failure| Problem::usage(format!("--region: {}", failure.message)))
+}
+
+/// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.
+pub(crate) fn check_user_name(name: &str) -> Result<(), Problem> {
+    if name.contains(':') {
+        let text = "user name must not contain a colon: use the password prompt or a file";
+        return Err(Problem::usage(text));
+    }
+    Ok(())
 }

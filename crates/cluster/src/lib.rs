@@ -28,6 +28,7 @@ pub mod descriptor;
 pub mod job;
 mod key_ranges;
 pub mod knobs;
+mod lane_address;
 pub mod leaderless;
 pub mod lease_walk;
 pub mod placement;
@@ -51,12 +52,13 @@ pub mod usage;
 pub use answer_form::AnswerForm;
 pub use catalog::Catalog;
 pub use descriptor::{Descriptor, Merge, Protocol, ReplicaMember, ShardOptions};
+pub use lane_address::LaneAddress;
 pub use leaderless::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 pub use replica_status::{FollowerStatus, ReplicaStatus, ReportedState};
 pub use request::{
-    CallerId, ConfirmedMembers, Consistency, Include, KeepAliveResponse, LaneAddress, LeaseStatus,
-    RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
+    CallerId, ConfirmedMembers, Consistency, Include, KeepAliveResponse, LeaseStatus, RequestBody,
+    ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
 };
 pub use stream::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};

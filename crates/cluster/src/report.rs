@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_base::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 
-use crate::request::LaneAddress;
+use crate::lane_address::LaneAddress;
 
 /// [`ReplicaReport::waiting_for`] of a leader that has proposed a split or a step of a merge.
 /// The planner compares it with the reports of other builds, so the text must not change.

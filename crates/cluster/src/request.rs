@@ -25,20 +25,6 @@ use crate::stream::{StreamQuery, StreamQueryResponse};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CallerId(pub u64);
 
-/// The recipient of a request that is for a lane and not for a shard, such as
-/// [`RequestBody::Report`]. The addresses from 0 to the number of lanes reach each lane once.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LaneAddress(pub u16);
-
-impl LaneAddress {
-    /// Returns what stands for the address in [`ShardRequest::shard`].
-    #[must_use]
-    pub fn to_shard_id(self) -> ShardId {
-        // Consecutive ids belong to different lanes. Requests for shard 1 may be forwarded.
-        ShardId(2 + u64::from(self.0))
-    }
-}
-
 /// One request to one shard.
 #[derive(Clone, Debug)]
 pub struct ShardRequest {

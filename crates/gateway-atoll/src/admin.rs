@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::kv::{invalid, keyspace_of, mismatch, refused};
+use super::request::{invalid, keyspace_of, mismatch, refused};
 
 /// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);

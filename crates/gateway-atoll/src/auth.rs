@@ -8,7 +8,7 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Response};
 
 use super::Services;
-use super::kv::refused;
+use super::request::refused;
 
 impl auth_server::Auth for Services {
     async fn login(&self, request: Request<pb::LoginRequest>) -> RpcResult<pb::LoginResponse> {

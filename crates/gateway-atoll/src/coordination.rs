@@ -25,9 +25,8 @@ use pb::response::Body;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
-use super::kv::{
-    TIMEOUT_MAX, apply, execute, invalid, keyspace_of, mismatch, refused, time_to_serve,
-};
+use super::kv::{apply, execute};
+use super::request::{TIMEOUT_MAX, invalid, keyspace_of, mismatch, refused, time_to_serve};
 use super::response_size::fitting;
 
 /// The error that ends a waiting call on shutdown.

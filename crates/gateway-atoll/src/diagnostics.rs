@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use tonic::{Request, Response};
 
 use super::Services;
-use super::kv::{invalid, refused};
+use super::request::{invalid, refused};
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;

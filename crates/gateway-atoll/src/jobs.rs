@@ -13,7 +13,7 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::kv::{invalid, refused};
+use super::request::{invalid, refused};
 
 impl jobs_server::Jobs for Services {
     async fn run(&self, request: Request<pb::JobRunRequest>) -> RpcResult<pb::JobRunResponse> {

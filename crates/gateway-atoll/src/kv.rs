@@ -1,22 +1,15 @@
 //! The gRPC service for keys, ranges and transactions. Any node accepts a call and routes it
 //! through the client library.
 
-use std::time::Duration;
-
-use atoll_api::refusal::Refusal;
 use atoll_api::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
     stream_home,
 };
-use atoll_base::{Code, Failure, Revision};
-use atoll_client::{
-    Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
-    Token, TxnOutcome,
-};
+use atoll_base::{Failure, Revision};
+use atoll_client::{Bytes, Keys, Keyspace, Previous, ReadOptions, Scan, SessionToken, TxnOutcome};
 use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
 use atoll_gateway::access::Login;
-use atoll_gateway::deadline::request_timeout;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
 use atoll_transport::call::{
@@ -31,14 +24,10 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use super::compat::has_several_keys;
 use super::expiry::{self, expires_at_ms};
-use super::refused_step::{Part, refused_at, refused_txn};
+use super::refused_step::{Part, refused_txn};
+use super::request::{guards_of, invalid, keys_of, keyspace_of, mismatch, refused};
 use super::response_size::{shorten_results, split_page};
 
-/// Upper bound on a caller's timeout.
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// Bounds of the part of a caller's timeout that is left for sending it an error.
-const RESPONSE_TIME_MIN: Duration = Duration::from_millis(40);
-const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 /// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
@@ -63,85 +52,10 @@ impl Services {
     }
 }
 
-/// Opens a request's keyspace with the caller's timeout.
-pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) -> Keyspace {
-    let name = if name.is_empty() { "default" } else { name };
-    let keyspace = client.keyspace(name);
-    match time_to_serve(request) {
-        Some(timeout) => keyspace.with_timeout(timeout),
-        None => keyspace,
-    }
-}
-
-/// Less than the caller's timeout, so that it still learns whether its request took effect.
-pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
-    let timeout = request_timeout(request)?;
-    let reserved = (timeout / 10).clamp(RESPONSE_TIME_MIN, RESPONSE_TIME_MAX).min(timeout / 4);
-    Some((timeout - reserved).min(TIMEOUT_MAX))
-}
-
 /// Applies a request's guards, which identify their keyspaces by name or id.
 async fn guarded(keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
     let guards = guards_of(&keyspace, guards).await.map_err(refused)?;
     Ok(guards.into_iter().fold(keyspace, Keyspace::guarded_by))
-}
-
-pub(super) async fn guards_of(
-    keyspace: &Keyspace,
-    wire: Vec<pb::Guard>,
-) -> Result<Vec<Guard>, Failure> {
-    let mut guards = Vec::new();
-    for guard in wire {
-        let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
-            (0, "") => keyspace.id().await?,
-            (0, name) => keyspace.client().keyspace(name).id().await?,
-            (id, "") => KeyspaceId(id),
-            (id, name) => {
-                if keyspace.client().keyspace(name).known_id() != Some(KeyspaceId(id)) {
-                    Box::pin(confirm_name(keyspace, &guard)).await?;
-                }
-                KeyspaceId(id)
-            }
-        };
-        let (lock, token) = (guard.lock, Token(guard.token));
-        guards.push(Guard { keyspace: id, lock, token });
-    }
-    Ok(guards)
-}
-
-/// Fails unless the guard's keyspace still has its name. This node's copy of the catalog may be
-/// older than the lock, so it reads the newest one.
-async fn confirm_name(keyspace: &Keyspace, guard: &pb::Guard) -> Result<(), Failure> {
-    let catalog = keyspace.client().newest_catalog().await?;
-    let id = KeyspaceId(guard.keyspace_id);
-    match catalog.keyspace_name(id) {
-        Some(name) if name == guard.keyspace => Ok(()),
-        None if !catalog.has_dropped(id) => {
-            let text = "guard refused: keyspace and keyspace_id differ";
-            Err(Failure::new(Code::InvalidArgument, text))
-        }
-        _ => {
-            let lock = guard.lock.escape_ascii();
-            let details = &format!("{lock}, its keyspace was renamed, dropped or replaced");
-            Err(Refusal::LockLost { details }.into())
-        }
-    }
-}
-
-pub(super) fn refused(failure: Failure) -> Status {
-    refused_at(&failure, None)
-}
-
-pub(super) fn invalid(text: impl Into<String>) -> Status {
-    refused(Failure::new(Code::InvalidArgument, text))
-}
-
-pub(super) fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
-    match end {
-        KeyEnd::Single => Keys::one(start),
-        KeyEnd::Until(end) => Keys::between(start, end),
-        KeyEnd::ToEnd => Keys::from(start),
-    }
 }
 
 /// Executes the command of a unary call. With an `id` it goes unchanged to the shard of `key`, so
@@ -178,11 +92,6 @@ pub(super) async fn apply(
         }
         (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
     }
-}
-
-/// The error for a response of the wrong kind.
-pub(super) fn mismatch() -> Status {
-    invalid("the request's id belongs to an earlier request of another kind")
 }
 
 async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {

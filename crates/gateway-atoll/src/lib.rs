@@ -10,6 +10,7 @@ mod expiry;
 mod jobs;
 mod kv;
 mod refused_step;
+mod request;
 mod response_size;
 mod session;
 mod snapshots;
@@ -90,7 +91,7 @@ impl Services {
         let stopped = atoll_gateway::deadline::stopped(self.stop.clone());
         async move {
             tokio::select! {
-                failure = cut_off => kv::refused(failure),
+                failure = cut_off => request::refused(failure),
                 () = stopped => stopping,
             }
         }

@@ -16,7 +16,8 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::kv::{invalid, keys_of, keyspace_of, refused, scan_with, send_pages, time_to_serve};
+use super::kv::{scan_with, send_pages};
+use super::request::{invalid, keys_of, keyspace_of, refused, time_to_serve};
 
 const KEPT_MS: u64 = HISTORY_KEPT_FOR.as_millis() as u64;
 

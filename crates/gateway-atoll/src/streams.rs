@@ -36,7 +36,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deliveries::Deliveries;
 pub use self::late_reports::LateReports;
 use super::Services;
-use super::kv::{invalid, keyspace_of, refused};
+use super::request::{invalid, keyspace_of, refused};
 
 /// The usual size of a full page of messages.
 const PAGE_BYTES: usize = 1 << 20;

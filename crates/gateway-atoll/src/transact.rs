@@ -17,8 +17,8 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Status};
 
 use super::Services;
-use super::kv::{guards_of, invalid, keyspace_of, mismatch, refused};
 use super::refused_step::{Part, refused_at, refused_txn};
+use super::request::{guards_of, invalid, keyspace_of, mismatch, refused};
 use super::response_size::shorten_results;
 
 const CALL: &str = "/atoll.v1.Kv/Transact";

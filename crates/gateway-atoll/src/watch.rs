@@ -14,7 +14,7 @@ use prost::Message as _;
 use tonic::{Request, Status};
 
 use super::Services;
-use super::kv::{invalid, keys_of, refused};
+use super::request::{invalid, keys_of, refused};
 use super::response_size::fitting;
 
 /// How the caller wants its responses.

@@ -27,10 +27,10 @@ use tokio::task::yield_now;
 use tokio::time::{interval_at, timeout};
 
 use super::client::{NatsClient, TEXT_CHARS_MAX, quoted};
+use super::handshake::{self, HANDSHAKE_TIMEOUT};
 use super::info::Info;
 use super::jetstream::{Queue, Request, end_pulls};
 use super::parser::{Operation, ProtocolError, line, parse};
-use super::{HANDSHAKE_TIMEOUT, handshake};
 
 const PING_INTERVAL: Duration = Duration::from_secs(120);
 /// Unanswered PINGs that end a connection.

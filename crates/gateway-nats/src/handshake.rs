@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_base::{Code, Failure, Feature};
 use atoll_cluster::auth::{AuthMode, Secret};
@@ -13,8 +14,10 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use super::HANDSHAKE_TIMEOUT;
 use super::info::Info;
+
+/// How long a client may take for TLS, and then for its login.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the handshakes of one port share.
 pub struct Handshake {

@@ -22,7 +22,6 @@ mod version;
 
 use std::io::Write;
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_gateway::accept::accept_all;
 use atoll_runtime::diagnostics::Port;
@@ -36,9 +35,6 @@ pub use self::port_state::PortState;
 
 use self::connection::{Connection, Ended};
 use self::jetstream::Session;
-
-/// How long a client may take for TLS, and then for its login.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves NATS clients until the node stops.
 ///
@@ -68,7 +64,8 @@ async fn accept_until_stop(
         let (handshake, dispatchers, stop) = (handshake.clone(), dispatchers.clone(), stop.clone());
         let port = port.clone();
         async move {
-            let started = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake.run(stream, number));
+            let started =
+                tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, handshake.run(stream, number));
             let ended = match started.await.map_err(std::io::Error::from).flatten() {
                 Ok((stream, login, info)) => {
                     let (queue, requests) = jetstream::queue();

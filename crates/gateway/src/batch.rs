@@ -28,11 +28,12 @@ use super::access::Login;
 use super::access::grpc::check_unary;
 use super::call_account::CallAccount;
 use super::deadline::{enforced_timeout, within};
+use super::etcd::refusal::decode_error;
 use super::frames::{ReadAhead, is_plain};
 use super::method::{Need, Rule, describe, is_own_api};
 use super::response::{RpcResult, whole_response};
-use super::service::{Service, etcd_decode_error, spawn_call};
-use super::stream::{IncomingCall, answer};
+use super::service::Service;
+use super::stream::{IncomingCall, answer, spawn_call};
 
 /// A call with one request to a shard is polled twice. One with many may read and encode hundreds
 /// of megabytes, for which the other calls of its connection must not wait.
@@ -171,6 +172,6 @@ async fn handle(
     }
     let handled = pin!(method.call(Request::from_http(http::Request::from_parts(head, message))));
     within(admitted.timeout, handled).await.map_err(|status| {
-        etcd_decode_error(&status).filter(|_| !is_own_api(method.path())).unwrap_or(status)
+        decode_error(&status).filter(|_| !is_own_api(method.path())).unwrap_or(status)
     })
 }

@@ -4,13 +4,11 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::response_chunks::ResponseSlot;
 use atoll_transport::{ConnectInfo, TlsIdentity};
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Incoming};
 use tonic::Status;
 use tonic::body::Body;
@@ -23,13 +21,14 @@ use super::call_account::CallAccount;
 use super::calls::{self, CallPermits};
 use super::deadline::{enforced_timeout, within};
 use super::etcd::handled::HandledCalls;
+use super::etcd::refusal::decode_error;
 use super::gzip;
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
 use super::method::is_own_api;
 use super::response::{ChunkedBody, OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
-use super::stream::{IncomingCall, answer};
+use super::stream::{IncomingCall, spawn_call};
 
 /// All gRPC services, as one connection sees them.
 #[derive(Clone)]
@@ -193,19 +192,6 @@ fn is_grpc(headers: &http::HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Sends the response of `call` from a new task, which drops `held` afterwards.
-pub(super) fn spawn_call(
-    call: impl Future<Output = http::Response<OutgoingBody>> + Send + 'static,
-    respond: SendResponse<Bytes>,
-    held: impl Send + 'static,
-) {
-    spawn(Scope::Isolated, async move {
-        // Fails only if the client has cancelled or disconnected.
-        let _ = answer(std::pin::pin!(call), respond).await;
-        drop(held);
-    });
-}
-
 /// Passes a call to its service, within the caller's deadline.
 async fn route(mut rest: Routes, mut request: http::Request<Body>) -> http::Response<OutgoingBody> {
     let timeout = enforced_timeout(request.uri().path(), request.headers());
@@ -219,20 +205,8 @@ async fn route(mut rest: Routes, mut request: http::Request<Body>) -> http::Resp
         *response.body_mut() = Body::new(ChunkedBody::new(chunks));
     }
     let status = Status::from_header_map(response.headers());
-    match status.filter(|_| is_etcd).as_ref().and_then(etcd_decode_error) {
+    match status.filter(|_| is_etcd).as_ref().and_then(decode_error) {
         Some(status) => status.into_http(),
         None => response.map(OutgoingBody::Other),
-    }
-}
-
-/// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It
-/// reports one that is malformed or nested too deeply as `Internal`.
-pub(super) fn etcd_decode_error(status: &Status) -> Option<Status> {
-    match status.message() {
-        text if text.contains("message length too large") => Some(Status::resource_exhausted(text)),
-        text if text.starts_with("failed to decode Protobuf") => {
-            Some(Status::invalid_argument(text))
-        }
-        _ => None,
     }
 }

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use atoll_runtime::spawn::{Scope, spawn};
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
@@ -19,6 +20,19 @@ pub(super) struct IncomingCall {
     pub(super) head: http::request::Parts,
     pub(super) body: IncomingBody,
     pub(super) respond: SendResponse<Bytes>,
+}
+
+/// Sends the response of `call` from a new task, which drops `held` afterwards.
+pub(super) fn spawn_call(
+    call: impl Future<Output = http::Response<OutgoingBody>> + Send + 'static,
+    respond: SendResponse<Bytes>,
+    held: impl Send + 'static,
+) {
+    spawn(Scope::Isolated, async move {
+        // Fails only if the client has cancelled or disconnected.
+        let _ = answer(std::pin::pin!(call), respond).await;
+        drop(held);
+    });
 }
 
 /// Runs a call and sends its response.

@@ -6,7 +6,8 @@ use atoll_cluster::auth::{Check, JETSTREAM_DEFAULT};
 use clap::{Args, Subcommand};
 
 use super::{NewPasswordArgs, apply, hash, report};
-use crate::connect::{ConnectArgs, check_user_name};
+use crate::connect::ConnectArgs;
+use crate::context::check_user_name;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, note, print_line, table};
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::{Expiries, KeyValue, RangePage, RangeQuery};
+use atoll_base::ordkey::successor;
 use atoll_base::{Code, Direction, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::expiry_times::ExpiryTimes;
@@ -14,7 +16,6 @@ use super::fan_out::sum_of;
 use super::keyspace::Keyspace;
 use super::read_ahead::{self, ReadAhead};
 use super::snapshot::HistoryPin;
-use super::versions::remaining_after;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::rpc::map::KeyspaceRef;
@@ -540,4 +541,13 @@ impl Scan {
         let rest = remaining_after(rest, self.direction, page.more.clone()).or(other_sections);
         self.rest = rest.filter(|keys| !keys.is_empty());
     }
+}
+
+/// The part of `rest` that remains after a page that ended before `more`.
+fn remaining_after(rest: &Keys, direction: Direction, more: Option<Bytes>) -> Option<Keys> {
+    let more = more?;
+    Some(match direction {
+        Direction::Forward => Keys::new(more, rest.end().cloned()),
+        Direction::Backward => Keys::between(rest.start().clone(), successor(&more)),
+    })
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use atoll_api::{
     Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
 };
-use atoll_base::ordkey::successor;
 use atoll_base::{Direction, Failure, Revision, ShardId};
 use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use bytes::Bytes;
@@ -201,17 +200,4 @@ impl Scan {
             query.start = next;
         }
     }
-}
-
-/// The part of `rest` that remains after a page that ended before `more`.
-pub(crate) fn remaining_after(
-    rest: &Keys,
-    direction: Direction,
-    more: Option<Bytes>,
-) -> Option<Keys> {
-    let more = more?;
-    Some(match direction {
-        Direction::Forward => Keys::new(more, rest.end().cloned()),
-        Direction::Backward => Keys::between(rest.start().clone(), successor(&more)),
-    })
 }

@@ -18,7 +18,7 @@ use tonic::Streaming;
 
 use super::deliveries::Deliveries;
 use super::stopping;
-use crate::kv::refused;
+use crate::request::refused;
 
 /// Acknowledgements of one call that are in progress at a time.
 const SETTLING_MAX: usize = 1024;

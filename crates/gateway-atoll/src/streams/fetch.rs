@@ -35,7 +35,7 @@ use tonic::{Request, Status};
 use super::worker_state::{Member, WorkerState};
 use super::{PAGE_BYTES, check_join, position, ttl_of};
 use crate::Services;
-use crate::kv::{TIMEOUT_MAX, invalid, keyspace_of, refused, time_to_serve};
+use crate::request::{TIMEOUT_MAX, invalid, keyspace_of, refused, time_to_serve};
 use crate::response_size::fitting;
 
 const FETCH: &str = "/atoll.v1.Streams/Fetch";

@@ -93,6 +93,18 @@ pub fn while_starting(failure: &Failure) -> Status {
     }
 }
 
+/// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It
+/// reports one that is malformed or nested too deeply as `Internal`.
+pub(crate) fn decode_error(status: &Status) -> Option<Status> {
+    match status.message() {
+        text if text.contains("message length too large") => Some(Status::resource_exhausted(text)),
+        text if text.starts_with("failed to decode Protobuf") => {
+            Some(Status::invalid_argument(text))
+        }
+        _ => None,
+    }
+}
+
 /// Returns etcd's error for a refusal that etcd has too.
 fn translate(refusal: Refusal<'_>) -> Option<Status> {
     let code = match refusal {

@@ -20,6 +20,7 @@
 
 mod clocks;
 mod disk;
+mod observation;
 mod steady;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub use clocks::{CLOCK_TOLERANCE, ClockReading, TimeTrust, TrustedTime};
 use clocks::{Clocks, PeerClock};
 pub use disk::LogProgress;
 use disk::{Disk, SLOW_MIN};
+pub use observation::Observation;
 use steady::Steady;
 
 /// A peer keeps its faults for this long after its link has broken. A slow disk breaks links briefly,
@@ -71,21 +73,6 @@ impl Health {
     pub fn of(&self, node: NodeId) -> NodeFaults {
         self.faults.get(&node).copied().unwrap_or_default()
     }
-}
-
-/// What a node observes of itself.
-#[derive(Clone, Copy, Debug)]
-pub struct Observation {
-    /// Its wall clock.
-    pub wall: Timestamp,
-    /// The state of its log's writer.
-    pub log: LogProgress,
-    /// Whether it would refuse the next client.
-    pub is_out_of_connections: bool,
-    /// The backlog of its engine, in percent.
-    pub backlog: u8,
-    /// Whether its cluster has other nodes.
-    pub has_peers: bool,
 }
 
 /// What replicas that catch up cost a node.

@@ -2,25 +2,13 @@
 
 use std::time::Duration;
 
-use atoll_api::{Expiries, Expiry, Op, RangePage};
+use atoll_api::{Expiries, Expiry, RangePage};
 use atoll_base::{Failure, ShardId, Timestamp};
 use atoll_cluster::ResponseBody;
 use atoll_wire::v1 as pb;
 
 use super::malformed;
-use super::op::decode_put;
 use super::read::{decode_page, encode_page};
-
-/// Decodes a put request with its expiry.
-///
-/// # Errors
-/// `InvalidArgument` if it has both a TTL and a time.
-pub fn decode_put_op(wire: pb::PutRequest) -> Result<Op, Failure> {
-    Ok(match decode_expiry(wire.ttl_ms, wire.expires_at_ms)? {
-        Some(expiry) => Op::ExpiringPut(decode_put(wire), expiry),
-        None => Op::Put(decode_put(wire)),
-    })
-}
 
 pub(super) fn decode_expiry(ttl_ms: u64, expires_at_ms: u64) -> Result<Option<Expiry>, Failure> {
     match (ttl_ms, expires_at_ms) {

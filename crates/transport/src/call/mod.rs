@@ -30,7 +30,6 @@ mod watch;
 
 pub use answer::{decode_answer, encode_answer, encode_status};
 pub use catalog::{decode_change, decode_policy, decode_spec, encode_change, encode_policy};
-pub use expiry::decode_put_op;
 pub use id::command_id;
 pub use leaderless::{decode_request as decode_leaderless, encode_response as encode_leaderless};
 pub use leaderless::{decode_version_id, encode_version, encode_version_id};
@@ -43,7 +42,10 @@ pub use lock::{
     encode_lock_info, encode_observed, guarded,
 };
 pub use op::transact::{decode_transacted, encode_transact};
-pub use op::{check_steps, decode_delete, decode_increment, decode_put, decode_txn, encode_reply};
+pub use op::{
+    check_steps, decode_delete, decode_increment, decode_put, decode_put_op, decode_txn,
+    encode_reply,
+};
 pub use read::{decode_range, encode_page, key_value, range_end};
 pub use request::{decode_call, encode_call, encode_member};
 pub use stream::{

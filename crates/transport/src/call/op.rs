@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use atoll_api::increment::Increment;
 use atoll_api::{
-    Compare, CompareTarget, DeleteOp, KeyValue, PutOp, Relation, Reply, StreamReply, StreamStep,
-    TxnOp, TxnResult, TxnStep,
+    Compare, CompareTarget, DeleteOp, KeyValue, Op, PutOp, Relation, Reply, StreamReply,
+    StreamStep, TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::{Code, Failure, Revision, ShardId};
 use atoll_cluster::Consistency;
@@ -26,6 +26,17 @@ use super::{malformed, stream, stream_step};
 
 /// Maximum nesting depth of transactions; bounds the decoder's recursion.
 const TXN_DEPTH_MAX: usize = atoll_api::command_codec::DEPTH_MAX as usize;
+
+/// Decodes a put request with its expiry.
+///
+/// # Errors
+/// `InvalidArgument` if it has both a TTL and a time.
+pub fn decode_put_op(wire: pb::PutRequest) -> Result<Op, Failure> {
+    Ok(match decode_expiry(wire.ttl_ms, wire.expires_at_ms)? {
+        Some(expiry) => Op::ExpiringPut(decode_put(wire), expiry),
+        None => Op::Put(decode_put(wire)),
+    })
+}
 
 /// Decodes a put request.
 #[must_use]

@@ -11,7 +11,7 @@ use atoll_base::{
 use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ShardRequest};
 use atoll_wire::v1 as pb;
 
-use super::expiry::{decode_put_op, encode_expiry};
+use super::expiry::encode_expiry;
 use super::id::{command_id, encode_id};
 use super::leaderless::{decode_request, encode_request};
 use super::lease::{
@@ -26,7 +26,7 @@ use super::op::intent::{
     decode_commit, decode_forget, decode_outcome, decode_prepare, decode_resolve,
     encode_commit_once, encode_intent_op,
 };
-use super::op::{decode_delete, decode_txn, encode_delete, encode_put, encode_txn};
+use super::op::{decode_delete, decode_put_op, decode_txn, encode_delete, encode_put, encode_txn};
 use super::past;
 use super::read::{
     at_revision, consistency, decode_range, encode_consistency, encode_range, millis,

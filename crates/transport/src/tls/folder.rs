@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
@@ -14,7 +14,22 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version};
 
 use super::certificate::{Certificate, reason};
-use super::{H2, HTTP1, LINK, RELOAD_INTERVAL, TlsError};
+
+/// How often the files are read again.
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The protocols, as ALPN names them.
+pub(crate) const H2: &[u8] = b"h2";
+pub(crate) const LINK: &[u8] = b"atoll-link";
+const HTTP1: &[u8] = b"http/1.1";
+
+/// Why a file of certificates can't be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} refused: {reason}")]
+pub struct TlsError {
+    path: PathBuf,
+    reason: String,
+}
 
 /// Sessions that a port remembers for resumption.
 const SESSIONS_MAX: usize = 4096;

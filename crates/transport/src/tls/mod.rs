@@ -8,7 +8,7 @@
 mod certificate;
 mod folder;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io};
@@ -21,30 +21,17 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use self::certificate::Certificate;
 pub(crate) use self::certificate::explain;
 use self::folder::{Folder, Purpose};
+pub(crate) use self::folder::{H2, LINK};
+pub use self::folder::{RELOAD_INTERVAL, TlsError};
 
 /// The default name for which the certificate of every node is valid, beside its own.
 pub const NODE_NAME: &str = "node.atoll";
-/// How often the files are read again.
-pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The protocols, as ALPN names them.
-pub(crate) const H2: &[u8] = b"h2";
-pub(crate) const LINK: &[u8] = b"atoll-link";
-const HTTP1: &[u8] = b"http/1.1";
 /// The first byte of a TLS connection (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 22;
 /// How long a refused connection stays open: a reset would discard the alert with the reason.
 const LINGER: Duration = Duration::from_secs(1);
 /// At most one refused handshake is logged in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Why a file of certificates can't be used.
-#[derive(Debug, thiserror::Error)]
-#[error("{path} refused: {reason}")]
-pub struct TlsError {
-    path: PathBuf,
-    reason: String,
-}
 
 /// The callers of a port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

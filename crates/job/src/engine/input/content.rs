@@ -7,10 +7,13 @@ use std::path::Path;
 use atoll_fs::objects::SeekRead;
 use atoll_text::Text;
 
+use super::InputFile;
 use super::records::RecordLines;
-use super::{InputFile, LINE_BYTES_MAX};
 use crate::JobError;
 use crate::engine::options::InputOptions;
+
+/// The longest line that a job accepts.
+pub const LINE_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes that are read to recognize a file.
 const HEAD_BYTES: u64 = 4 << 10;

@@ -6,15 +6,13 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::records::ReportedRecords;
-use super::{Content, SplitRange};
+use super::{Content, LINE_BYTES_MAX, SplitRange};
 use crate::JobError;
 use crate::engine::options::{Backslashes, InputOptions};
 use crate::engine::progress::Progress;
 
 /// Bytes read at a time.
 const BLOCK_BYTES: usize = 128 << 10;
-/// The longest line that a job accepts.
-pub const LINE_BYTES_MAX: usize = 16 << 20;
 /// Readable bytes after every block, so that fixed-size loads need no check for its end.
 pub(crate) const PADDING: usize = 64;
 

@@ -10,9 +10,9 @@ mod split;
 
 pub(crate) use crate::split::{InputFile, ShardRange, Split, SplitRange};
 pub(crate) use content::Content;
+pub use content::LINE_BYTES_MAX;
 pub use files::expand;
 pub(crate) use files::expand_with;
-pub use lines::LINE_BYTES_MAX;
 pub(crate) use lines::{LineReader, Lines, PADDING, without_return};
 pub use split::{SplitSize, split};
 pub(crate) use split::{regroup, split_with};

@@ -15,6 +15,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::Live;
+use super::live::name_of;
 
 /// The header that only the console's own page sends.
 const OWN_HEADER: &str = "atoll-console";
@@ -35,14 +36,6 @@ pub(super) async fn check(State(live): State<Arc<Live>>, request: Request, next:
 
 fn refused(why: &'static str) -> Response {
     (StatusCode::FORBIDDEN, why).into_response()
-}
-
-/// `host:port` without its port, and without the brackets of IPv6.
-pub(super) fn name_of(address: &str) -> &str {
-    if let Some(rest) = address.strip_prefix('[') {
-        return rest.split_once(']').map_or(rest, |(host, _)| host);
-    }
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 fn is_own(host: &str) -> bool {

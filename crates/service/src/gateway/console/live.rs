@@ -27,7 +27,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::ApiError;
 use super::escape::escape;
-use super::guard::name_of;
 use super::plot::Plot;
 use super::sample::{Item, Sample};
 use super::user::ConsoleUser;
@@ -229,4 +228,12 @@ fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage, catalog: &Catalog) -
         "shards": shards,
         "regions": placement_json(&Placement::of(catalog, info.keyspace.id)),
     })
+}
+
+/// `host:port` without its port, and without the brackets of IPv6.
+pub(super) fn name_of(address: &str) -> &str {
+    if let Some(rest) = address.strip_prefix('[') {
+        return rest.split_once(']').map_or(rest, |(host, _)| host);
+    }
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
