@@ -150,9 +150,18 @@ pub struct SavedKeyspace {
     /// Once the chain is followed: the ranges of the earlier links, the newest first.
     #[serde(skip)]
     pub earlier: Vec<Vec<SavedRange>>,
-    /// Once the chain is verified: the number of its keys, and of those that expire.
+    /// Once the chain is verified: the keys of all its links together.
     #[serde(skip)]
-    pub merged: Option<(u64, u64)>,
+    pub merged: Option<KeyCounts>,
+}
+
+/// The keys that a restore would bring back.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyCounts {
+    /// How many there are.
+    pub keys: u64,
+    /// How many of them expire.
+    pub expiring: u64,
 }
 
 /// Limits of history. One that is absent does not apply.
@@ -303,13 +312,13 @@ impl SavedKeyspace {
     /// The number of keys that have an expiry time.
     pub fn expiring(&self) -> u64 {
         let own = || self.ranges.iter().map(|range| range.file.summary.expiring).sum();
-        self.merged.map_or_else(own, |(_, expiring)| expiring)
+        self.merged.map_or_else(own, |it| it.expiring)
     }
 
     /// Of an incremental keyspace whose chain is not verified: the keys that changed.
     pub fn keys(&self) -> u64 {
         let own = || self.ranges.iter().map(|range| range.file.summary.keys).sum();
-        self.merged.map_or_else(own, |(keys, _)| keys)
+        self.merged.map_or_else(own, |it| it.keys)
     }
 
     /// Leaderless keyspaces have no revisions.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::blocks::{BlockReader, SavedPair};
 use super::folder::Folder;
-use super::manifest::{SavedKeyspace, SavedRange};
+use super::manifest::{KeyCounts, SavedKeyspace, SavedRange};
 use crate::error::BackupError;
 
 /// The size at which a merged block ends.
@@ -76,7 +76,7 @@ impl SavedKeyspace {
                 expiring += pairs.iter().filter(|(_, time)| time.is_some()).count() as u64;
             }
         }
-        self.merged = Some((keys, expiring));
+        self.merged = Some(KeyCounts { keys, expiring });
         Ok(())
     }
 }

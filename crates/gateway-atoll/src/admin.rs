@@ -14,6 +14,7 @@ use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::site::{VERSION, resident_bytes};
+use atoll_runtime::config::SettingText;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::call::{
     command_id, decode_change, decode_policy, decode_spec, encode_member, encode_policy,
@@ -230,7 +231,7 @@ impl admin_server::Admin for Services {
         _: Request<pb::DescribeNodeRequest>,
     ) -> RpcResult<pb::DescribeNodeResponse> {
         let metrics = self.site.metrics().await.map_err(|it| Status::internal(it.to_string()))?;
-        let settings = self.settings.iter().cloned().map(|(name, value, source)| {
+        let settings = self.settings.iter().cloned().map(|SettingText { name, value, source }| {
             pb::describe_node_response::Setting { name: name.to_owned(), value, source }
         });
         Ok(Response::new(pb::DescribeNodeResponse { settings: settings.collect(), metrics }))

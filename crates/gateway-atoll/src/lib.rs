@@ -26,6 +26,7 @@ use atoll_client::Client;
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::in_flight::InFlight;
 use atoll_gateway::site::Site;
+use atoll_runtime::config::SettingText;
 use atoll_runtime::config::buckets::Buckets;
 use atoll_runtime::driver::NodeContext;
 use atoll_transport::grpc_service::GrpcService;
@@ -54,7 +55,7 @@ pub struct Services {
     /// The folder with the results of jobs.
     pub job_results: PathBuf,
     /// The name, text and source of each setting.
-    pub settings: Vec<(&'static str, String, String)>,
+    pub settings: Vec<SettingText>,
     /// The node's metrics.
     pub site: Arc<Site>,
     /// What `Streams.Fetch` has yet to tell the shards.

@@ -12,9 +12,14 @@ macro_rules! codes {
         }
 
         impl JsCode {
-            /// The fields `code`, which is like an HTTP status, and `err_code` of an error.
-            pub fn numbers(self) -> (u16, u16) {
-                match self { $(Self::$name => ($code, $err_code),)* }
+            /// The field `code` of an error, which is like an HTTP status.
+            pub fn status(self) -> u16 {
+                match self { $(Self::$name => $code,)* }
+            }
+
+            /// The field `err_code` of an error.
+            pub fn err_code(self) -> u16 {
+                match self { $(Self::$name => $err_code,)* }
             }
         }
     };

@@ -47,8 +47,9 @@ pub(crate) fn fit(config: &mut NodeConfig, limit: Option<u64>, nodes: u64) {
         if *allowed > fits {
             tracing::info!(setting = name, fits, open_files = limit, "lowered to the file limit");
             *allowed = fits;
-            for text in config.texts.iter_mut().filter(|it| it.0 == name) {
-                *text = (name, fits.to_string(), "the limit of open files".to_owned());
+            for text in config.texts.iter_mut().filter(|it| it.name == name) {
+                text.value = fits.to_string();
+                "the limit of open files".clone_into(&mut text.source);
             }
         }
     }

@@ -145,9 +145,19 @@ pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Detai
     Status::with_error_details_and_metadata(code, text, details, metadata)
 }
 
-/// The words for what a failure says about its outcome and a retry, and the time to wait.
+/// What a failure says about its outcome and a retry, in the words of the API.
+pub struct Advice {
+    /// `no`, `maybe` or `yes`.
+    pub happened: &'static str,
+    /// `never`, `now` or `after`.
+    pub retry: &'static str,
+    /// The time to wait before a retry, if one is allowed.
+    pub delay: Option<Duration>,
+}
+
+/// Returns the advice of a failure.
 #[must_use]
-pub fn advice(failure: &Failure) -> (&'static str, &'static str, Option<Duration>) {
+pub fn advice(failure: &Failure) -> Advice {
     let happened = match failure.happened {
         Happened::No => "no",
         Happened::Maybe => "maybe",
@@ -158,11 +168,11 @@ pub fn advice(failure: &Failure) -> (&'static str, &'static str, Option<Duration
         Retry::Now => ("now", Some(Duration::ZERO)),
         Retry::After(delay) => ("after", Some(delay)),
     };
-    (happened, retry, delay)
+    Advice { happened, retry, delay }
 }
 
 fn details(failure: &Failure, optional: [(&str, Option<&str>); 3]) -> ErrorDetails {
-    let (happened, retry, delay) = advice(failure);
+    let Advice { happened, retry, delay } = advice(failure);
     let fields = [("happened", happened), ("retry", retry)].into_iter();
     let fields = fields.chain(optional.into_iter().filter_map(|(name, it)| Some((name, it?))));
     let fields: HashMap<_, _> = fields.map(|(name, it)| (name.to_owned(), it.to_owned())).collect();

@@ -33,14 +33,20 @@ struct Prepared {
     input: JobInput,
 }
 
-/// Checks the job and lists its files.
-fn prepare(
-    mut job: Job,
-    (shards, regions): (Vec<ShardRange>, JobRegions),
-    (slots, attempts_max): (u32, u32),
-    failed_writers: &[String],
+/// What the cluster and the caller decide about a job.
+struct Terms {
+    regions: JobRegions,
+    /// The number of tasks that can run at once.
+    slots: u32,
+    attempts_max: u32,
+    /// The failed jobs, whose unfinished output this one may replace.
+    failed_writers: Vec<String>,
     format: ClusterFormat,
-) -> Result<Prepared, Failure> {
+}
+
+/// Checks the job and lists its files.
+fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepared, Failure> {
+    let Terms { regions, slots, attempts_max, failed_writers, format } = terms;
     let store = atoll_s3::store();
     let functions = job.functions().map_err(refused)?.with_object_store(store.clone());
     job = decide_backslashes(job, format);
@@ -49,7 +55,7 @@ fn prepare(
     }
     job.output_url()
         .map_or(Ok(()), |url| {
-            ObjectOutput::new(&*store, url).with_failed_jobs(failed_writers).check()
+            ObjectOutput::new(&*store, url).with_failed_jobs(&failed_writers).check()
         })
         .map_err(refused)?;
     if job.has_options() {
@@ -169,10 +175,10 @@ impl Jobs {
         let regions = self.regions(&job).await?;
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
         let format = self.keyspace.client().catalog().format();
-        let failed = if job.output_url().is_some() { self.failed_writers().await } else { vec![] };
-        let prepare =
-            move || prepare(job, (shards, regions), (slots, attempts_max), &failed, format);
-        let prepared = tokio::task::spawn_blocking(prepare).await;
+        let failed_writers =
+            if job.output_url().is_some() { self.failed_writers().await } else { vec![] };
+        let terms = Terms { regions, slots, attempts_max, failed_writers, format };
+        let prepared = tokio::task::spawn_blocking(move || prepare(job, shards, terms)).await;
         let Prepared { mut record, mut input } = prepared.map_err(panicked)??;
         if format.has(Feature::JobKeyspaceIds) {
             input.keyspaces = snapshot.iter().flat_map(Snapshot::keyspace_ids).collect();

@@ -143,7 +143,9 @@ impl Attempt {
         }
         self.open -= 1;
         let place = match place {
-            Some(Place::Step(at)) => self.parts[number].places.get(at).map(|it| Place::Step(it.0)),
+            Some(Place::Step(at)) => {
+                self.parts[number].origins.get(at).map(|it| Place::Step(it.step))
+            }
             // Each part has all guards.
             guard => guard,
         };

@@ -10,12 +10,12 @@ use crate::knobs;
 pub(super) fn merge(parts: &[Part], results: Vec<Vec<TxnResult>>) -> Vec<TxnResult> {
     let pieces = parts.iter().zip(results);
     let pieces =
-        pieces.flat_map(|(part, results)| part.places.iter().zip(&part.op.then).zip(results));
+        pieces.flat_map(|(part, results)| part.origins.iter().zip(&part.op.then).zip(results));
     let mut pieces: Vec<_> = pieces.collect();
-    pieces.sort_by_key(|((place, _), _)| **place);
+    pieces.sort_by_key(|((origin, _), _)| **origin);
     let mut merged = Vec::new();
-    for (((number, _), step), result) in pieces {
-        let Some(earlier) = merged.get_mut(*number) else {
+    for ((origin, step), result) in pieces {
+        let Some(earlier) = merged.get_mut(origin.step) else {
             merged.push(result);
             continue;
         };

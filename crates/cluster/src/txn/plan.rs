@@ -39,8 +39,17 @@ pub struct Part {
     pub op: TxnOp,
     /// Locks that must be held.
     pub guards: Vec<Guard>,
-    /// For each step: its number in the whole transaction, and which piece of that step it is.
-    pub places: Vec<(usize, usize)>,
+    /// Where each step comes from.
+    pub origins: Vec<StepOrigin>,
+}
+
+/// The place of a part's step in the whole transaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct StepOrigin {
+    /// The number of the step in the whole transaction.
+    pub step: usize,
+    /// A step on a range has one piece in each of its shards. This is the number of the piece.
+    pub piece: usize,
 }
 
 /// Where a transaction's keys are.
@@ -202,7 +211,7 @@ impl Plan {
                     anchor = Some((rank, shard));
                 }
                 part.op.then.push(step);
-                part.places.push((number, piece));
+                part.origins.push(StepOrigin { step: number, piece });
             }
         }
         // The lock's shard participates, so that the lock is held at the moment of the commit.
@@ -298,7 +307,7 @@ fn part_of<'p>(
         key: PartKey { keyspace, key: key.clone() },
         op: TxnOp::default(),
         guards: Vec::new(),
-        places: Vec::new(),
+        origins: Vec::new(),
     })
 }
 

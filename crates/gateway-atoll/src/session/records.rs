@@ -45,7 +45,7 @@ impl Records {
             };
             if let Some(mut record) = record {
                 record.on_response(&answer.body, batch.stages_of(answer.id));
-                record.finish_direct((batch.left_at, now));
+                record.finish_direct(batch.left_at, now);
             }
         }
         counter.flush(now);

@@ -20,8 +20,7 @@ impl ApiError {
     pub(super) const NOT_FOUND: u16 = 404;
 
     pub(super) fn new(code: JsCode, description: impl Into<String>) -> Self {
-        let (code, err_code) = code.numbers();
-        Self { code, err_code, description: description.into() }
+        Self { code: code.status(), err_code: code.err_code(), description: description.into() }
     }
 
     pub(super) fn bad_request(description: impl Into<String>) -> Self {

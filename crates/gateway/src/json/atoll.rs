@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use atoll_base::{Code, Failure};
-use atoll_transport::status::{TICKET_METADATA, advice, failure_message, from_status, to_status};
+use atoll_transport::status::{
+    Advice, TICKET_METADATA, advice, failure_message, from_status, to_status,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::Bytes;
@@ -266,7 +268,7 @@ pub(super) fn escape_bytes(bytes: &[u8]) -> usize {
 /// The body of a call that has failed, and the last line of a stream that fails.
 pub(super) fn error(status: &Status) -> Bytes {
     let failure = from_status(status);
-    let (happened, retry, delay) = advice(&failure);
+    let Advice { happened, retry, delay } = advice(&failure);
     let mut error = json!({
         "code": failure.code.name(),
         "message": failure.message,

@@ -33,7 +33,7 @@ use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWri
 
 use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;
-use super::state::{Caller, Stage, WriteProgress};
+use super::state::{Appended, Caller, Stage, WriteProgress};
 use crate::error_text::text_of;
 use crate::health::TimeTrust;
 use crate::pending_request::{PendingRequest, limit};
@@ -491,8 +491,8 @@ impl Running {
                 }
             }
             let number = self.group.log.write(id, writer.finish(), &mut turn.sink);
-            let callers = callers.into_iter().map(|(caller, count)| (caller, number, count));
-            self.requests.appended.extend(callers);
+            let appended = |(caller, writes)| Appended { caller, update: number, writes };
+            self.requests.appended.extend(callers.into_iter().map(appended));
         }
     }
 }

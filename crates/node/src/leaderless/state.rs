@@ -91,12 +91,20 @@ pub(crate) enum Stage {
     Members(Epoch),
 }
 
+/// A request whose writes are in an update that is not applied yet.
+pub(super) struct Appended {
+    pub(super) caller: Caller,
+    /// The number of that update.
+    pub(super) update: u64,
+    /// How many of the update's writes belong to the request.
+    pub(super) writes: usize,
+}
+
 /// The requests that a replica has admitted.
 #[derive(Default)]
 pub(super) struct Requests {
     pub(crate) waiting: Vec<(Caller, Stage)>,
-    /// Those in updates that are not applied yet: the update's number, and how many writes.
-    pub(crate) appended: VecDeque<(Caller, u64, usize)>,
+    pub(crate) appended: VecDeque<Appended>,
     pub(crate) poll_at: Time,
     /// What the deletes of this turn have visited.
     pub(super) visits: Visits,
@@ -123,7 +131,9 @@ impl Requests {
     /// This replica's update is applied; `replaced` has a count for each of its writes.
     pub(super) fn applied(&mut self, number: u64, replaced: Vec<u64>) {
         let mut counts = replaced.into_iter();
-        while let Some((mut caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
+        while let Some(Appended { mut caller, writes, .. }) =
+            self.appended.pop_front_if(|it| it.update == number)
+        {
             let WriteProgress { replaced, rest, added_versions } = &mut caller.progress;
             for key in added_versions.drain(..) {
                 if let Some(count @ 2..) = self.pending_versions.remove(&key) {
@@ -143,7 +153,7 @@ impl Requests {
 
     pub(super) fn into_pending(self) -> impl Iterator<Item = PendingRequest> {
         let waiting = self.waiting.into_iter().map(|(caller, _)| caller.request);
-        waiting.chain(self.appended.into_iter().map(|(caller, ..)| caller.request))
+        waiting.chain(self.appended.into_iter().map(|it| it.caller.request))
     }
 }
 

@@ -8,7 +8,7 @@ use atoll_transport::Tls;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::deprecated::{self, REMOVED};
-use super::table::{Kind, NodeConfig, SETTINGS};
+use super::table::{Kind, NodeConfig, SETTINGS, SettingText};
 use super::{Bootstrap, Member};
 
 /// Where a value came from.
@@ -147,7 +147,7 @@ fn gather(
             return Err(ConfigError::Missing { name, flag, variable, allowed });
         };
         refuse_secret(&format!("{name} from {from}"), &value)?;
-        config.texts.push((name, value.clone(), from.to_string()));
+        config.texts.push(SettingText { name, value: value.clone(), source: from.to_string() });
         (setting.set)(&mut config, &value).map_err(|why| ConfigError::Refused {
             name,
             value,

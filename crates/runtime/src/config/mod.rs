@@ -19,7 +19,7 @@ pub use load::{ConfigError, is_loopback, load_flags, matches_of};
 pub use retention::Retention;
 #[cfg(test)]
 pub(crate) use table::SETTINGS;
-pub use table::{LogFormat, NodeConfig};
+pub use table::{LogFormat, NodeConfig, SettingText};
 
 #[cfg(test)]
 mod tests;

@@ -84,8 +84,19 @@ pub struct NodeConfig {
     pub job_variables: Vec<String>,
     /// Warnings about deprecated settings in use.
     pub deprecated: Vec<String>,
-    /// The name, text and source of each setting. Bug reports include them, so none is a secret.
-    pub texts: Vec<(&'static str, String, String)>,
+    /// Each setting as text. Bug reports include them, so none is a secret.
+    pub texts: Vec<SettingText>,
+}
+
+/// A setting as it is shown to users.
+#[derive(Clone, Debug)]
+pub struct SettingText {
+    /// Its name in the file of settings.
+    pub name: &'static str,
+    /// The value in force.
+    pub value: String,
+    /// Where the value comes from.
+    pub source: String,
 }
 
 impl NodeConfig {

@@ -138,7 +138,7 @@ impl Record {
     }
 
     /// Ends the record after that response, which left its lane at `left_at`.
-    pub fn finish_direct(&self, (left_at, now): (Instant, Instant)) {
+    pub fn finish_direct(&self, left_at: Instant, now: Instant) {
         self.finish(|| left_at - self.began, now);
     }
 

@@ -73,9 +73,10 @@ struct State {
     is_waiting: bool,
     is_stopping: bool,
     space_requested_at: Option<Instant>,
-    /// How many defragmentations were requested, and how many of them are complete.
-    defragmentations: (u64, u64),
-    /// The last one has lacked disk space.
+    defragmentations_requested: u64,
+    /// `u64::MAX` once the thread has ended.
+    defragmentations_complete: u64,
+    /// The last defragmentation has lacked disk space.
     is_defragmentation_partial: bool,
     /// What ended the thread.
     failure: Option<EngineError>,
@@ -108,13 +109,13 @@ impl Compactions {
     /// Returns when the garbage of all trees is removed, or the thread has ended.
     pub(super) fn defragment(&self) -> std::result::Result<(), EngineError> {
         let mut state = self.state();
-        state.defragmentations.0 += 1;
+        state.defragmentations_requested += 1;
         state.has_work = true;
         self.changed.notify_all();
-        let own = state.defragmentations.0;
-        let waited = self.changed.wait_while(state, |state| state.defragmentations.1 < own);
+        let own = state.defragmentations_requested;
+        let waited = self.changed.wait_while(state, |state| state.defragmentations_complete < own);
         let (state, during) = (waited.unwrap_or_else(PoisonError::into_inner), "defragmentation");
-        match (state.defragmentations.1, state.is_defragmentation_partial) {
+        match (state.defragmentations_complete, state.is_defragmentation_partial) {
             (u64::MAX, _) => Err(failed(during, std::io::Error::other("compactions have stopped"))),
             (_, true) => Err(EngineError::DiskFull { during }),
             _ => Ok(()),
@@ -123,14 +124,15 @@ impl Compactions {
 
     /// Returns when the thread has nothing to do, or has ended.
     pub(super) fn wait_until_idle(&self) {
-        let is_busy =
-            |it: &mut State| (it.has_work || !it.is_waiting) && it.defragmentations.1 != u64::MAX;
+        let is_busy = |it: &mut State| {
+            (it.has_work || !it.is_waiting) && it.defragmentations_complete != u64::MAX
+        };
         drop(self.changed.wait_while(self.state(), is_busy));
     }
 
     fn complete_defragmentations(&self, count: u64, is_partial: bool) {
         let mut state = self.state();
-        (state.defragmentations.1, state.is_defragmentation_partial) = (count, is_partial);
+        (state.defragmentations_complete, state.is_defragmentation_partial) = (count, is_partial);
         self.changed.notify_all();
     }
 
@@ -234,8 +236,12 @@ impl Compactor<'_> {
         let (compactions, mut progress) =
             (&self.tables.compactions, BTreeMap::<Tree, TreeProgress>::new());
         while compactions.wait() {
-            let (trees, (requested, complete)) =
-                (self.tables.trees(), compactions.state().defragmentations);
+            let trees = self.tables.trees();
+            let State {
+                defragmentations_requested: requested,
+                defragmentations_complete: complete,
+                ..
+            } = *compactions.state();
             progress.retain(|tree, _| trees.contains_key(tree));
             for (tree, handle) in &*trees {
                 let progress = progress.entry(*tree).or_default();

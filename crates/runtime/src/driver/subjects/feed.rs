@@ -318,8 +318,11 @@ impl Feed {
             }
             Err(NotStored(code, text)) => {
                 let stream = String::from_utf8_lossy(&self.name.1);
-                let (code, err_code) = code.numbers();
-                let error = json!({ "code": code, "err_code": err_code, "description": text });
+                let error = json!({
+                    "code": code.status(),
+                    "err_code": code.err_code(),
+                    "description": text,
+                });
                 json!({ "error": error, "stream": stream, "seq": 0 }).to_string()
             }
         }

@@ -30,10 +30,17 @@ type StoredEntry = (ShardId, LogIndex, Location);
 pub(super) struct Rewrite {
     /// Nothing is copied before this is known.
     threshold: Option<usize>,
-    /// The oldest and the newest segment when a rewrite was last considered.
-    considered: (u64, u64),
-    /// With the number of its segment.
+    /// The segments that the log had when a rewrite was last considered.
+    considered: SegmentRange,
+    /// The number of the segment that is being rewritten, and how far that is.
     running: Option<(u64, Stage)>,
+}
+
+/// The numbers of the segments at both ends of the log.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct SegmentRange {
+    oldest: u64,
+    newest: u64,
 }
 
 enum Stage {
@@ -121,17 +128,18 @@ impl LogWriter {
 
     /// Continues or begins the rewrite of the oldest segment.
     fn take_rewrite(&mut self) -> Option<(u64, Stage)> {
-        let ends = (self.segments.front()?.number, self.segments.back()?.number);
-        if let Some(running) = self.rewrite.running.take().filter(|it| it.0 == ends.0) {
+        let oldest = self.segments.front()?.number;
+        let segments = SegmentRange { oldest, newest: self.segments.back()?.number };
+        if let Some(running) = self.rewrite.running.take().filter(|(number, _)| *number == oldest) {
             return Some(running);
         }
         // A damage mark must precede all other records of its shard (WAL-7).
         let is_due = self.segments.len() > self.rewrite.threshold?
             && !self.pins.is_empty()
             && self.unmarked.is_empty()
-            && std::mem::replace(&mut self.rewrite.considered, ends) != ends;
+            && std::mem::replace(&mut self.rewrite.considered, segments) != segments;
         (is_due && self.is_mostly_unneeded() && !injected_bug!(LogNotRewritten))
-            .then(|| (ends.0, Stage::Reading(Vec::new())))
+            .then(|| (oldest, Stage::Reading(Vec::new())))
     }
 
     /// Whether copies would be at most half as large as the segments that they free. The newest segments
