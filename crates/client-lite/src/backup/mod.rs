@@ -21,6 +21,7 @@ mod message_file;
 mod previous;
 mod regions;
 mod restore;
+mod restore_compat;
 mod scope;
 mod selection;
 mod settings;

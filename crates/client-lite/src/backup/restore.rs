@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use atoll_api::TxnOp;
 use atoll_backup_files::error::BackupError;
-use atoll_backup_files::manifest::{DataFile, ERROR_FILES, Manifest, SavedKeyspace, SavedLease};
+use atoll_backup_files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease};
 use atoll_backup_files::merge::Part;
 use atoll_base::Feature;
 use atoll_cluster::catalog::balance::KeyspacePolicy;
@@ -17,11 +17,11 @@ use atoll_cluster::{Catalog, plan};
 use super::buckets::Buckets;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
-use super::{fencing, leaderless, regions, settings};
+use super::{fencing, leaderless, regions, restore_compat, settings};
 use crate::kv::load::publish;
 use crate::{
-    Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData,
-    LoadedKeyspace, Loader, Protocol, PutOp, Quota, RegionPolicy, Revision,
+    Client, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData, LoadedKeyspace, Loader,
+    Protocol, PutOp, Quota, RegionPolicy, Revision,
 };
 
 const HIDDEN: &str = "atoll.restore.";
@@ -51,7 +51,7 @@ pub(super) async fn restore(
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
     let catalog = client.newest_catalog().await?;
-    check_format(catalog.format(), manifest)?;
+    restore_compat::check_format(catalog.format(), manifest)?;
     let manifest = &settings::with_those_of_replaced(manifest, &catalog);
     let prefix = hidden_prefix(manifest) + &transfer.selection_id();
     let started = hidden_keyspaces(client).await?;
@@ -145,59 +145,20 @@ fn plan_settings(
     Ok(policy.into_iter().chain([plan::quota::restore(catalog, names, quota)]).collect())
 }
 
-/// Sets the limits of history, and notes the limits that the cluster's format lacks.
+/// Sets the limits of history.
 async fn restore_limits(
     transfer: &Backup,
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
 ) -> Result<(), Failure> {
-    match saved.history {
-        Some(limits) if transfer.client.catalog().format().has(Feature::HistoryLimits) => {
-            keyspace.limit_history(Some(limits.into())).await?;
-        }
-        Some(_) => transfer.note(format!("{}: limits of history need format 4", saved.name)),
-        None => {}
+    let limits = restore_compat::limits(transfer, saved);
+    if let Some(history) = limits.history {
+        keyspace.limit_history(Some(history)).await?;
     }
-    match saved.undo_window_ms.map(std::time::Duration::from_millis) {
-        Some(window) if transfer.client.catalog().format().has(Feature::UndoWindows) => {
-            keyspace.set_undo_window(Some(window)).await?;
-        }
-        Some(_) => transfer.note(format!("{}: an undo window needs format 5", saved.name)),
-        None => {}
-    }
-    if saved.quota_bytes.or(saved.quota_rate).is_some()
-        && !transfer.client.catalog().format().has(Feature::Quotas)
-    {
-        transfer.note(format!("{}: quotas need format 4", saved.name));
+    if let Some(window) = limits.undo_window {
+        keyspace.set_undo_window(Some(window)).await?;
     }
     Ok(())
-}
-
-/// Without [`Feature::ExpiryTimes`] only strict keyspaces can let keys expire, by leases.
-fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failure> {
-    let mut expiring = manifest.keyspaces.iter().filter(|saved| saved.expiring() > 0);
-    if expiring.any(|saved| saved.protocol == Protocol::Leaderless.name()) {
-        format.require_feature(Feature::ExpiryTimes)?;
-    }
-    if manifest.keyspaces.iter().any(|saved| !saved.leases.is_empty()) {
-        format.require_feature(Feature::LeaseRestores)?;
-    }
-    if manifest.has_jetstream() {
-        format.require_feature(Feature::JetStream)?;
-    }
-    if manifest.has_stored_schedules() {
-        format.require_feature(Feature::StoredSchedules)?;
-    }
-    if manifest.has_postponed_jobs() {
-        format.require_feature(Feature::PostponedJobs)?;
-    }
-    if manifest.has_controls() {
-        format.require_feature(Feature::StreamControls)?;
-    }
-    if manifest.has_partitions() {
-        format.require_feature(Feature::PartitionedStreams)?;
-    }
-    format.require_feature(Feature::Restores)
 }
 
 fn hidden_prefix(manifest: &Manifest) -> String {
@@ -403,29 +364,19 @@ async fn load_streams(
 ) -> Result<(), BackupError> {
     let mut buckets = Buckets::default();
     for file in files {
-        if file.name.starts_with(ERROR_FILES)
-            && !transfer.client.catalog().format().has(Feature::JobErrors)
-        {
-            transfer.note(format!("{}: the last errors of jobs need format 6", file.name));
+        if restore_compat::leaves_out(transfer, file) {
             continue;
         }
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
-        let mut may_lose_names = !transfer.client.catalog().format().has(Feature::NamedJobs);
+        let mut has_lost_names = false;
         while let Some(mut block) = blocking(|| blocks.next_block())? {
-            if may_lose_names && has_named_job(&block) {
-                transfer.note(format!("{}: the names of jobs need format 7", file.name));
-                may_lose_names = false;
-            }
+            has_lost_names = has_lost_names || restore_compat::loses_names(transfer, file, &block);
             buckets.continue_at(loader.revision(), &mut block);
             loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;
         }
     }
     Ok(())
-}
-
-fn has_named_job(block: &LoadData) -> bool {
-    matches!(block, LoadData::Messages { messages, .. } if messages.iter().any(|it| it.job_name().is_some()))
 }
 
 /// Loads the streams, and the keys that don't expire.
@@ -491,19 +442,4 @@ async fn fill_part(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn earlier_format_refuses_a_backup_with_stored_schedules() {
-        let file = DataFile { name: "schedules-1".into(), ..DataFile::default() };
-        let saved = SavedKeyspace { streams: vec![file], ..SavedKeyspace::default() };
-        let mut manifest = Manifest::default();
-        manifest.keyspaces.push(saved);
-        assert!(check_format(Feature::StoredSchedules.format_before(), &manifest).is_err());
-        assert!(check_format(Feature::StoredSchedules.format(), &manifest).is_ok());
-    }
 }

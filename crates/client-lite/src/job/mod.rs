@@ -1,5 +1,6 @@
 //! MapReduce jobs on the cluster's nodes.
 
+mod compat;
 mod feed;
 mod output;
 mod results;

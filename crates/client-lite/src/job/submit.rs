@@ -8,7 +8,7 @@ use atoll_cluster::plan::region::check_new;
 use atoll_job::{Job, JobError, ObjectOutput, ShardRange, Split, Staging, TASKS_MAX};
 use bytes::Bytes;
 
-use super::{Jobs, TRIES};
+use super::{Jobs, TRIES, compat};
 use crate::job::{ATTEMPTS_MAX, JobHandle, output};
 use crate::kv::snapshot::{Snapshot, SnapshotPart};
 
@@ -50,20 +50,12 @@ fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepar
     let store = atoll_s3::store();
     let functions = job.functions().map_err(refused)?.with_object_store(store.clone());
     job = decide_backslashes(job, format);
-    if job.urls().next().is_some() {
-        format.require_feature(Feature::JobsOnS3)?;
-    }
+    compat::check_job(&job, format)?;
     job.output_url()
         .map_or(Ok(()), |url| {
             ObjectOutput::new(&*store, url).with_failed_jobs(&failed_writers).check()
         })
         .map_err(refused)?;
-    if job.has_options() {
-        format.require_feature(Feature::JobOptions)?;
-    }
-    if job.has_option("quotes", "database") {
-        format.require_feature(Feature::DatabaseQuotes)?;
-    }
     job.folder =
         std::path::absolute(&job.folder).or_else(|_| std::env::current_dir()).map_err(|error| {
             Failure::new(Code::InvalidArgument, format!("the job's folder: {error}"))
@@ -72,18 +64,7 @@ fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepar
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
     let files = functions.input_files(&job).map_err(refused)?;
-    if !format.has(Feature::ConvertedJobInputs)
-        && let Some(file) = job.converted_by_content(&files)
-    {
-        let what = format!("compressed or UTF-16 files such as {}", file.name);
-        format.require(Feature::ConvertedJobInputs.format(), &what)?;
-    }
-    if !format.has(Feature::ZlibJobInputs)
-        && let Some(file) = functions.zlib_file(&job, &files)
-    {
-        let what = format!("zlib files such as {}", file.name);
-        format.require(Feature::ZlibJobInputs.format(), &what)?;
-    }
+    compat::check_files(&job, &functions, &files, format)?;
     let mut splits = functions.splits(&job, &files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
     splits.extend(shards);

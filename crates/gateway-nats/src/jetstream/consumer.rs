@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::ack::Ack;
+use super::compat;
 use super::consumer_config::ConsumerConfig;
 use super::error::unexpected_reply;
 use super::json::Stored;
@@ -153,7 +154,7 @@ impl Consumer {
         self.claim(op).await
     }
 
-    /// Applies [`PullOp::TakeDated`], or leaves the times out if the cluster lacks that command.
+    /// Claims messages, given as offsets and times; see [`PullOp::TakeDated`].
     pub(super) async fn take_dated(
         &self,
         version: u64,
@@ -161,12 +162,8 @@ impl Consumer {
         cursor: u64,
         format: ClusterFormat,
     ) -> Result<Vec<Option<Sent>>, Failure> {
-        if !format.has(Feature::DatedVerdicts) {
-            let offsets = messages.iter().map(|(offset, _)| *offset).collect();
-            return self.take(version, offsets, cursor).await;
-        }
-        self.claim(PullOp::TakeDated { consumer: self.name.clone(), version, messages, cursor })
-            .await
+        let op = PullOp::TakeDated { consumer: self.name.clone(), version, messages, cursor };
+        self.claim(compat::in_format(op, format)).await
     }
 
     async fn claim(&self, op: PullOp) -> Result<Vec<Option<Sent>>, Failure> {
@@ -181,19 +178,14 @@ impl Consumer {
         self.stream.pull_command(op).await.map(drop)
     }
 
-    /// Applies [`PullOp::SettleDated`], or leaves the times out if the cluster lacks that command.
+    /// Applies verdicts, given with offsets and times; see [`PullOp::SettleDated`].
     pub(super) async fn settle_dated(
         &self,
         verdicts: Vec<(u64, Verdict, u64)>,
         format: ClusterFormat,
     ) -> Result<(), Failure> {
-        if !format.has(Feature::DatedVerdicts) {
-            return self
-                .settle(verdicts.iter().map(|&(offset, it, _)| (offset, it)).collect())
-                .await;
-        }
         let op = PullOp::SettleDated { consumer: self.name.clone(), verdicts };
-        self.stream.pull_command(op).await.map(drop)
+        self.stream.pull_command(compat::in_format(op, format)).await.map(drop)
     }
 
     /// Leaves out the acknowledgements whose offset is unused or has another message, as after a

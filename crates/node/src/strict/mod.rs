@@ -5,6 +5,7 @@
 mod apply;
 pub(crate) mod catalog_writes;
 mod catch_up;
+mod compat;
 pub(crate) mod damage;
 pub(crate) mod delay;
 pub(crate) mod deliveries;

@@ -27,6 +27,7 @@ use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::INTENT_BYTES_MAX;
 use bytes::Bytes;
 
+use super::compat;
 use super::reads::ReadOp;
 use super::replica::{Replica, ReplicaState, not_leader};
 use crate::calendar::Calendar;
@@ -66,11 +67,8 @@ impl Replica {
         let caller = PendingRequest::of(&request);
         let mut user = None;
         if let RequestBody::Command(command) = &mut request.body {
-            // Older replicas could not read the owner. The command is applied without one.
-            user = command.op.take_user().filter(|_| turn.format.has(Feature::ResourceOwners));
-            if !turn.format.has(Feature::LeaseOwners) {
-                command.op.replace_owner(|| None);
-            }
+            user = command.op.take_user();
+            compat::remove_owners(command, &mut user, turn.format);
         }
         if let RequestBody::Status = request.body {
             return turn.answer_status(caller, self.status(turn.config.node));
@@ -128,19 +126,6 @@ impl Replica {
             && matches!(refusal.code, Code::PreconditionFailed | Code::TooLarge | Code::Overloaded)
             && refusal.retry == Retry::Never
             && self.shard() != ShardId::SYSTEM
-    }
-
-    /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.
-    fn retryable_if_format_lags(&self, failure: Failure, turn: &TurnContext) -> Failure {
-        let Some(state_machine) = self.state_machine() else { return failure };
-        // An entry that is yet to be applied may bring the rules of a later format.
-        let lags = state_machine.has_rules_beyond(turn.format)
-            || turn.format < ClusterFormat::NEWEST && self.has_inherited_entries();
-        if !lags || failure.code != Code::PreconditionFailed {
-            return failure;
-        }
-        let text = format!("node {} may not know the cluster's format yet", turn.config.node);
-        Failure::new(Code::Overloaded, text)
     }
 
     fn dispatch(
@@ -255,18 +240,7 @@ impl Replica {
         {
             *id = Some(new_lease_id(&caller, turn));
         }
-        if !turn.format.has(Feature::CommitTimes) {
-            // Older replicas could not read the time. The transaction commits without one.
-            match &mut command.op {
-                Op::Intent(IntentOp::Commit { after, .. }) => *after = None,
-                Op::CommitOnce(commit) => commit.after = None,
-                _ => {}
-            }
-        }
-        if !turn.format.has(Feature::RequestChecksums) {
-            // Older replicas could not read them. A reused id then gets its first reply.
-            command.remove_checksums();
-        }
+        compat::remove_newer_fields(&mut command, turn.format);
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {
@@ -278,18 +252,6 @@ impl Replica {
                 command.op.replace_user(user);
                 self.writes.push(caller, command);
             }
-        }
-    }
-
-    /// Proposes the rules of the cluster's format, ahead of a command that is about to be queued.
-    fn upgrade_rules(&mut self, turn: &mut TurnContext) {
-        let is_early = atoll_base::injected_bug!(RulesBeforeUpgrade);
-        let format = if is_early { ClusterFormat::NEWEST } else { turn.format };
-        if let Some(op) = self.state_machine().and_then(|it| it.rules_to_propose(format))
-            && !self.is_pending(self.upgrade_proposed)
-        {
-            // A rejected proposal is repeated with the next command.
-            self.upgrade_proposed = self.propose_op(op, turn).ok();
         }
     }
 
