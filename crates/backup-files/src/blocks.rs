@@ -38,7 +38,7 @@ pub type SavedPair = (KeyValue, Option<SystemTime>);
 pub struct Summary {
     /// The number of keys.
     pub keys: u64,
-    /// Those of the keys that expire.
+    /// How many of the keys expire.
     #[serde(default)]
     pub expiring: u64,
     /// The size of the file.

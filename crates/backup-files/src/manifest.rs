@@ -141,7 +141,7 @@ pub struct SavedKeyspace {
     /// Its byte quota, if it has one. Older programs ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// Likewise its rate quota.
+    /// Its rate quota, if it has one. Older programs ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_rate: Option<u64>,
     /// Its ranges have only the keys that changed since the base.
@@ -511,7 +511,7 @@ impl Manifest {
         rename(folder, IN_PROGRESS, COMPLETE)
     }
 
-    /// The same with the oldest version that holds its data.
+    /// Returns a copy with the oldest version number that can hold its data.
     pub fn completed(&self) -> Self {
         let has_expiry = self.files().any(|file| file.summary.expiring > 0);
         let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());

@@ -57,7 +57,7 @@ pub struct Listed {
     has_warnings: bool,
     /// All files in its folder.
     found: Files,
-    /// Those of them that hold its data.
+    /// The names of the files that hold its data.
     files: Vec<String>,
 }
 

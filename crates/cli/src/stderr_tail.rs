@@ -20,7 +20,7 @@ pub(super) struct StderrTail {
 }
 
 impl StderrTail {
-    /// Also returns the end of the pipe that the command gets.
+    /// Starts to read a pipe, and returns the end to which the command writes.
     pub(super) fn start() -> io::Result<(Self, PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         let (running, exited) = oneshot::channel();

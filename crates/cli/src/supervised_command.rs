@@ -186,7 +186,7 @@ impl Held for HeldLock {
 enum Group {
     /// Its own, so that signals reach its descendants.
     Own,
-    /// That of this process, so that it can use the terminal.
+    /// The group of this process, so that the command can use the terminal.
     Foreground,
 }
 

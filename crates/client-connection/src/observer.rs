@@ -89,7 +89,7 @@ impl HeldBytes {
 }
 
 impl CallMemory {
-    /// That of the call which the current task serves.
+    /// Returns the memory of the call that the current task serves.
     #[must_use]
     pub fn current() -> Self {
         Self(current())

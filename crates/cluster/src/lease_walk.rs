@@ -37,7 +37,7 @@ pub struct LeaseExtent {
     pub keys: KeyRange,
     /// The requested leases that have a copy in the shard before it.
     pub before: Vec<LeaseId>,
-    /// Those that have one in the shard after it.
+    /// The requested leases that have a copy in the shard after it.
     pub after: Vec<LeaseId>,
 }
 

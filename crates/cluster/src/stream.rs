@@ -36,7 +36,7 @@ pub enum StreamQuery {
     Controls {
         /// The stream.
         stream: Bytes,
-        /// Only those of this name, and the consumer of this name even if it has none.
+        /// Asks only for the controls of this name. Such a consumer is listed even without any.
         only: Option<Bytes>,
         /// Without `only`: the schedules to list. Older nodes list all.
         range: ScheduleRange,

@@ -16,9 +16,9 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(50);
 /// A transfer without progress for this long lets the next one begin, and slows no writer. A chunk
 /// may wait five seconds for the rate of moves.
 const STALL_MAX: Duration = Duration::from_secs(6);
-/// The same before its first progress. Its receiver may need another shard's snapshot first.
+/// How long a transfer may take to begin. Its receiver may need another shard's snapshot first.
 const START_MAX: Duration = Duration::from_secs(2);
-/// The same after its last chunk.
+/// How long a transfer may be without progress after its last chunk.
 const INSTALL_MAX: Duration = Duration::from_secs(30);
 /// A transfer is forgotten after this many election timeouts without a report.
 const REPORTS_MISSED_MAX: u32 = 4;

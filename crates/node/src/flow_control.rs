@@ -50,10 +50,10 @@ pub(crate) type ShardBacklog = (u8, NodeId);
 /// The flows of one lane.
 #[derive(Default)]
 pub(crate) struct FlowControl {
-    /// That of this node's engine at the start of the turn.
+    /// The backlog of this node's engine at the start of the turn.
     backlog: Backlog,
     full_since: Option<Time>,
-    /// Those that have not earned their burst, or have lately waited.
+    /// The flows that have not earned their burst, or have lately waited.
     flows: BTreeMap<(ShardId, CallerId), Flow>,
     earned_at: Time,
 }

@@ -31,7 +31,7 @@ pub(crate) struct Meter {
     pub(crate) local_reads: u64,
     pub(crate) writes: u64,
     pub(crate) written_bytes: u64,
-    /// Of the four counts, in thousandths per second.
+    /// The rates of the four counts above, in thousandths per second.
     rates: [u64; 4],
     measured_at: Option<Time>,
 }

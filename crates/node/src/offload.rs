@@ -63,7 +63,7 @@ pub(crate) enum TaskState {
 /// The tasks of a lane.
 #[derive(Default)]
 pub(crate) struct Tasks {
-    /// Those of this turn.
+    /// The tasks that this turn has started.
     pub(crate) started: Vec<Task>,
     /// The callers of the running reads, by shard and task.
     readers: BTreeMap<(ShardId, u64), PendingRequest>,

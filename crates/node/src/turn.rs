@@ -72,7 +72,7 @@ pub(crate) struct TurnContext {
     pub(crate) replicas: usize,
     /// Bytes that the turn's reads have visited.
     pub(crate) bytes_read: u64,
-    /// The same for the entries that it has applied.
+    /// The cost of the entries that the turn has applied.
     pub(crate) apply_cost: u64,
     /// The engine's count of passed tombstones when this phase of the turn began.
     tombstones_before: u64,

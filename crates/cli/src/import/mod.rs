@@ -150,7 +150,7 @@ struct Import {
     maybe_sent: u64,
     /// Number of acknowledged records.
     stored: u64,
-    /// Those of them that this run left out because their time had passed.
+    /// How many of the stored records this run left out, because they had expired.
     expired: u64,
     saved: Instant,
 }

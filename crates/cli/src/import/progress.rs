@@ -13,7 +13,7 @@ use crate::output::note;
 
 /// The format of the progress file.
 const VERSION: u32 = 2;
-/// That of a sorted import, whose offsets older programs would take for those of the file.
+/// The format for a sorted import. Older programs would take its offsets for places in the input.
 const VERSION_SORTED: u32 = 3;
 /// Length of the input prefix that is checksummed to detect a different file.
 const SAMPLE_BYTES: u64 = 64 << 10;

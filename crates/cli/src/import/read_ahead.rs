@@ -23,7 +23,7 @@ pub(super) type Record = (Pair, OwnedSemaphorePermit);
 /// Where records come from.
 pub(super) enum Source {
     File(Box<RecordReader>),
-    /// With the offset to continue at.
+    /// The sorted records, and the offset to continue at.
     Sorted(Sorted, u64),
 }
 

@@ -49,7 +49,7 @@ enum LastChange {
 }
 
 impl Interval {
-    /// Those of a range in which the revision has changed, in key order.
+    /// Returns the parts of a range whose revision has changed since the base, in key order.
     pub(super) fn all(previous: &SavedKeyspace, range: &SavedRange) -> Vec<Self> {
         let (keys, now) = (range.keys(), Revision(range.revision));
         let all = SavedRange::overlapping(&previous.ranges, &keys);

@@ -153,7 +153,7 @@ impl Rounds<'_, '_> {
         Ok(streams)
     }
 
-    /// Reads those of the streams that exist.
+    /// Reads the positions of these streams, and skips a stream that no longer exists.
     async fn read(&self, streams: Streams) -> Result<Positions, BackupError> {
         let (mut requests, format) = (Vec::new(), self.sources.catalog.format());
         for ((keyspace, name), consumers) in streams {

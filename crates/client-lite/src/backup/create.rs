@@ -147,7 +147,7 @@ async fn leave_out_unavailable(
     Ok(())
 }
 
-/// Those of the keyspaces to save that can't be read now.
+/// Returns the keyspaces that the backup should save but can't read now.
 async fn unavailable(transfer: &Backup) -> Missing {
     let catalog = transfer.client.catalog();
     let names = catalog.keyspaces().map(|it| it.name.clone()).filter(|name| transfer.saves(name));

@@ -31,7 +31,7 @@ pub struct Backup {
     pub(super) selection: Vec<(String, String)>,
     /// The keyspaces that a new backup leaves out on purpose.
     pub(super) excluded: BTreeSet<String>,
-    /// Those that it leaves out with a warning; `None` if it must fail instead.
+    /// The keyspaces that it leaves out with a warning; `None` if it must fail instead.
     pub(super) missing: Option<Missing>,
     pub(super) folder: Folder,
     /// The backup that a new one follows.

@@ -21,7 +21,7 @@ use crate::{Auth, AuthChange, Bytes, Failure, KeyValue, LoadData, Revision};
 pub enum Users {
     /// Only if the cluster never had any: otherwise the missing ones may have been deleted.
     IntoNewCluster,
-    /// Also brings back those that were deleted.
+    /// Also brings back the users and roles that were deleted.
     Always,
 }
 
@@ -69,7 +69,7 @@ impl MissingUsers {
         import.plan_within(catalog.auth(), usize::MAX).ok().map(|(txn, _)| txn.into())
     }
 
-    /// Adds those that are still missing if they are wanted, and names all.
+    /// Adds the users and roles that are still missing, if they are wanted. A note names them.
     pub(super) async fn add(self, transfer: &Backup) -> Result<(), Failure> {
         let (added, outcome) = if self.are_wanted {
             let existing: BTreeMap<_, _> =

@@ -24,9 +24,9 @@ use crate::locks::LeaseState;
 #[derive(Clone, PartialEq)]
 enum Verdict {
     Ack,
-    /// With its reason.
+    /// The pause before the next try, and the reason of the failure.
     Nak(Option<Duration>, Cow<'static, str>),
-    /// With its reason.
+    /// The reason why no further try can succeed.
     Reject(String),
     Postpone(Expiry),
 }

@@ -26,7 +26,7 @@ pub struct Limiter {
     shards: BTreeMap<ShardId, Shard>,
     /// The connections to which no rate applies, and until when.
     exempt: BTreeMap<CallerId, Time>,
-    /// Likewise for byte quotas.
+    /// The connections to which no byte quota applies, and until when.
     exempt_from_bytes: BTreeMap<CallerId, Time>,
     nodes: usize,
     /// The bytes of the keyspaces before the node started, and until when they count.

@@ -27,7 +27,7 @@ pub(super) struct RateLimit {
     /// The requests since `counted_from`, refused ones too.
     arrived: u64,
     counted_from: Time,
-    /// The same for the two rounds before, the older one first.
+    /// The count and the start of each of the two rounds before, the older one first.
     earlier: [(u64, Time); 2],
     /// The requests per second in the last reports of all other nodes.
     other_rate: u64,

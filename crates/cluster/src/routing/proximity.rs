@@ -16,7 +16,7 @@ use crate::request::{Consistency, RequestBody};
 
 /// How long a replica is avoided after it has refused a read.
 const AVOID_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// The same after a timeout, which means that it lags or is silent.
+/// How long a replica is avoided after a timeout, which means that it lags or is silent.
 const AVOID_AFTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where a caller runs.

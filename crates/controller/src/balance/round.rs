@@ -27,7 +27,7 @@ const ACTIONS_PER_NODE_MAX: usize = 4;
 pub enum Action {
     /// Commit a transaction on the catalog.
     Commit(TxnOp),
-    /// The same, after the group has confirmed the members of this epoch.
+    /// Commit a transaction once the group has confirmed the members of this epoch.
     Change {
         /// The shard that changes.
         shard: ShardId,

@@ -213,7 +213,7 @@ impl RunFile {
         )
     }
 
-    /// The same for a local file that is open.
+    /// As [`Self::open`], for a local file that is already open.
     pub(crate) fn of_file(
         file: Box<dyn DiskFile>,
         path: &Path,
@@ -223,7 +223,7 @@ impl RunFile {
         Self::new(Arc::new(LocalFile { file, path: path.to_owned(), size }), path, attempt)
     }
 
-    /// The same for a file on any node; `path` names it in errors.
+    /// As [`Self::open`], for a file on any node. `path` names it in errors.
     pub(crate) fn new(
         file: Arc<dyn ResultFile>,
         path: &Path,

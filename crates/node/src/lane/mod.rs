@@ -79,7 +79,7 @@ pub struct Lane {
     pub(crate) counted: Counters,
     pub(crate) full_disks: FullDisks,
     pub(crate) reporting: Reporting,
-    /// Those of `replicas`.
+    /// The nodes that share a group with one of `replicas`.
     partners: Partners,
     /// Whether `take_partners` has returned any.
     has_named_partners: bool,

@@ -83,7 +83,7 @@ pub(crate) enum Stage {
     Read(LeaderlessResponse),
     /// A turn in which deletes have not visited enough yet.
     Deferred(Vec<Write>),
-    /// The same, to delete the rest of a range.
+    /// A turn with room for deletes, to delete the rest of a range.
     Deleting(Write),
     /// Copies of this replica's update.
     Written { number: u64, replaced: u64 },

@@ -13,7 +13,7 @@ use crate::turn::TurnContext;
 /// What decides how much history a shard keeps.
 pub(crate) struct HistoryPolicy<'a> {
     state_machine: &'a StateMachine,
-    /// Those that were set for the shard, else those of its keyspace, else those of this node.
+    /// The shard's own limits. If it has none, the keyspace's apply, and otherwise this node's.
     pub(super) limits: HistoryLimits,
     /// Limits that a user has set leave no window, unless one was set too.
     undo_window: Duration,

@@ -347,7 +347,7 @@ impl Replica {
         self.propose_stamped(payloads, turn)
     }
 
-    /// The same for payloads whose stamps are at most [`Self::latest_stamp`].
+    /// Proposes payloads whose stamps are at most [`Self::latest_stamp`].
     ///
     /// All commands enter the log here. An entry that can't be decoded would stop every replica for
     /// good, so it is rejected.

@@ -203,7 +203,7 @@ fn stream_bytes(state_machine: &StateMachine) -> u64 {
 /// A count of requests, and a sample of their latest keys.
 #[derive(Default)]
 pub(crate) struct LoadSample {
-    /// Those for keys, which a split can spread.
+    /// The number of requests for keys. A split can spread only these.
     pub(crate) requests: u64,
     pub(crate) meter: Meter,
     byte_balance: i64,

@@ -24,7 +24,7 @@ use crate::turn::{ITEM_BYTES, TurnContext};
 
 /// The interval of progress notifications to idle watches that requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for watches without values: a cache waits for that.
+/// The interval for watches without values. It is short, because a cache waits for the progress.
 const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
 /// Watches whose first and last key are longer together have a limit on their bytes too.
 const SHORT_BOUNDS_BYTES_MAX: usize = 1 << 10;
@@ -335,7 +335,7 @@ impl Watches {
         }
     }
 
-    /// The same for caches: at once, but at most once per interval.
+    /// Sends progress to the watches of caches: at once, but at most once per interval.
     fn send_cache_progress(&mut self, turn: &mut TurnContext) {
         self.caches_at.take_if(|at| *at <= turn.now);
         if self.caches_at.is_some() {

@@ -66,7 +66,7 @@ struct Memtables {
 }
 
 impl Memtables {
-    /// Those that take no more writes, oldest first.
+    /// The memtables that take no more writes, oldest first.
     fn closed(&self) -> impl DoubleEndedIterator<Item = &Arc<Memtable>> {
         self.postponed.iter().chain(&self.sealed)
     }

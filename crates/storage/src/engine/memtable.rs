@@ -36,7 +36,7 @@ const CHUNK_MAX: usize = 256;
 
 /// The memory for the deleted ranges of all trees. Beyond it, the tree with the most loses them.
 const DELETED_RANGES_BYTES_MAX: usize = 2 << 20;
-/// So many tombstones in a row are a long deletion.
+/// From this many tombstones in a row, a deletion counts as long.
 pub(super) const LONG_DELETION_MIN: usize = 256;
 
 /// A key with its value, or `None` for a tombstone.

@@ -40,7 +40,7 @@ impl Versions {
 pub(super) struct Sorted {
     /// Each key's index in `versions`.
     order: BTreeMap<Bytes, u32>,
-    /// The same by hash; never iterated.
+    /// The entries of `order` again, for lookups by hash. It is never iterated.
     places: HashMap<Bytes, u32, RandomState>,
     versions: Vec<Versions>,
 }

@@ -82,7 +82,7 @@ enum Phase {
     Copying {
         /// The files whose values this scan copies.
         files: BTreeSet<u64>,
-        /// Those of `files` that have a live value which can't be read.
+        /// The files of this scan in which a live value can't be read.
         unreadable: BTreeSet<u64>,
         /// The files for later scans, the emptiest one last.
         later: Vec<Usage>,

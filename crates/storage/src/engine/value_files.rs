@@ -211,13 +211,13 @@ impl FileSet {
         self.by_number.contains_key(&number)
     }
 
-    /// Those that are not retired.
+    /// The files that are not retired.
     pub(super) fn in_use(&self) -> impl Iterator<Item = (u64, &ValueFile)> {
         let in_use = self.by_number.iter().filter(|(_, file)| file.retired_at.get().is_none());
         in_use.map(|(number, file)| (*number, &**file))
     }
 
-    /// The size of those that are not retired.
+    /// The size of the files that are not retired.
     pub(super) fn bytes(&self) -> u64 {
         self.in_use().map(|(_, file)| file.bytes).sum()
     }

@@ -16,7 +16,7 @@ pub(crate) struct ShardEntries {
     pub(crate) highest: LogIndex,
     /// The size of all their records.
     pub(crate) bytes: u32,
-    /// The same without copies.
+    /// The size of the records that are no copies from an older segment.
     pub(crate) new_bytes: u32,
 }
 

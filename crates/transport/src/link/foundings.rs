@@ -12,9 +12,9 @@ pub(super) const FOREIGN: &str = "peer link refused by another cluster";
 /// What a node knows about founding ids.
 #[derive(Default, Debug)]
 pub struct Foundings {
-    /// That of its data folder.
+    /// The id in its data folder.
     pub own: Founding,
-    /// Those in the catalog's node records.
+    /// The ids in the catalog's node records.
     pub recorded: BTreeMap<NodeId, Founding>,
     /// Peers at whose address a node of another cluster runs.
     pub foreign: BTreeSet<NodeId>,

@@ -47,7 +47,7 @@ const LONG_FRAME_REPORTS: u32 = 8;
 const HELLO_BYTES_MAX: usize = 1 << 10;
 /// Size of the read buffer, unless a frame needs more.
 const READ_BYTES: usize = 8 << 10;
-/// The same for publish-subscribe, where many small messages arrive together.
+/// Size of the read buffer for publish-subscribe, where many small messages arrive together.
 const SUBJECTS_READ_BYTES: usize = 64 << 10;
 
 /// Receives peer messages and passes them to the node's [`PeerSink`](super::PeerSink).

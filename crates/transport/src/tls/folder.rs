@@ -70,7 +70,7 @@ pub(super) struct ServerConfigs {
     pub(super) http: Arc<ServerConfig>,
     /// Verifies the client's certificate if it has one.
     pub(super) clients: Arc<ServerConfig>,
-    /// The same without TLS 1.2.
+    /// As `clients`, but without TLS 1.2.
     pub(super) nodes: Arc<ServerConfig>,
 }
 

@@ -74,7 +74,7 @@ pub(crate) trait Handle: Send + Sync {
 #[derive(Clone)]
 pub(crate) enum Request {
     Read,
-    /// With its guards.
+    /// A command, which may have guards.
     Command(Op),
     Leaderless(Write),
 }

@@ -24,7 +24,7 @@ pub(crate) enum Content {
     Plain(Box<dyn SeekRead>, u64),
     /// Text that can only be read from its start, and so by one task.
     Converted(Box<dyn Read + Send>),
-    /// The same for records.
+    /// Records, which also can only be read from their start.
     Records(Box<RecordLines>),
 }
 

@@ -57,7 +57,7 @@ impl TrustedTime {
         if injected_bug!(OwnClockTrusted) { wall } else { self.latest.read(now, wall) }
     }
 
-    /// The same, with what is disputed about it.
+    /// Returns the time together with what is disputed about it.
     #[must_use]
     pub fn reading(self, now: Time, wall: Timestamp) -> ClockReading {
         let own = Offset::of(now, wall);

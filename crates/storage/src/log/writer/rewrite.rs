@@ -20,7 +20,7 @@ const STEP_BYTES_MIN: usize = 256 << 10;
 /// The least that is read of the segment before a write.
 const READ_BYTES_MIN: usize = 2 << 20;
 
-/// So far beyond the threshold, no log is kept for a replica any more.
+/// Once the log is this many segments beyond the threshold, none is kept for a lagging replica.
 const HELD_SEGMENTS_MAX: usize = 24;
 
 type StoredEntry = (ShardId, LogIndex, Location);
