@@ -12,13 +12,13 @@ use bytes::Bytes;
 
 use crate::counters::Counters;
 use crate::error::MachineError;
-use crate::expiry::{ExpiryIndex, is_index_entry};
+use crate::expiry::ExpiryIndex;
 use crate::keys::{self, Scope, Span, borrowed, parse_history_key};
-use crate::kv::{Change, ChangeKind, ChangeLog, Found, Retention, Segments, is_segment_key};
+use crate::kinds;
+use crate::kv::{Change, ChangeKind, ChangeLog, Found, Retention, Segments};
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
-use crate::stream::{is_backlog_key, is_id_key, is_name_key, is_schedule_key};
 
 /// The records of `Current`, sorted by key.
 struct Current(Vec<(Bytes, Record)>);
@@ -272,7 +272,7 @@ impl StateMachine {
         let wanted: Vec<_> =
             current.filter_map(|(key, bytes)| Some((Record::expires_at(&bytes)?, key))).collect();
         let mut stored = self.scan(view, scope.messages(), &scope.messages_span())?;
-        stored.retain(|(key, _)| is_index_entry(key));
+        stored.retain(|(key, _)| kinds::is_any(key, &[kinds::EXPIRING_KEY]));
         if self.expiry.matches(&stored, &wanted) && self.expiry == ExpiryIndex::load(scope, &view)?
         {
             return Ok(());
@@ -288,15 +288,14 @@ impl StateMachine {
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
         self.check_records(view, "records of streams", keys::STREAM..keys::CONTROL + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;
-        messages.retain(|(key, _)| !is_index_entry(key) && !is_segment_key(key));
-        let ids: Vec<_> = messages.extract_if(.., |(key, _)| is_id_key(key)).collect();
-        self.streams.check_ids(scope, &view, &ids)?;
-        let names: Vec<_> = messages.extract_if(.., |(key, _)| is_name_key(key)).collect();
-        self.streams.check_names(scope, &view, &names)?;
-        let deferred: Vec<_> = messages.extract_if(.., |(key, _)| is_backlog_key(key)).collect();
-        self.streams.check_backlogs(scope, &view, &deferred)?;
-        let records = messages.extract_if(.., |(key, _)| is_schedule_key(key)).count();
-        self.streams.check_schedules(scope, &view, records)?;
+        let mut take = |wanted: &[u8]| {
+            Vec::from_iter(messages.extract_if(.., |(key, _)| kinds::is_any(key, wanted)))
+        };
+        take(&[kinds::EXPIRING_KEY, kinds::SEGMENT]);
+        self.streams.check_ids(scope, &view, &take(&[kinds::ID_INDEX, kinds::ID_QUEUE]))?;
+        self.streams.check_names(scope, &view, &take(&[kinds::JOBS_BY_NAME, kinds::JOB_NAME]))?;
+        self.streams.check_backlogs(scope, &view, &take(&[kinds::BACKLOG]))?;
+        self.streams.check_schedules(scope, &view, take(&[kinds::SCHEDULE]).len())?;
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 

@@ -5,7 +5,6 @@ use atoll_base::Failure;
 use atoll_storage::{Engine, EngineError, ReadView};
 use bytes::Bytes;
 
-use crate::error::damaged;
 use crate::keys::Scope;
 use crate::kv::{check_covers, holds_in_range, read_current};
 use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
@@ -89,10 +88,7 @@ impl ComparesView {
             meter.add(key, found.as_ref().map_or(&[], |kv| &kv.value));
             Ok(compare.holds_for(found.as_ref()))
         };
-        match compares.iter().map(holds).find(|it| !matches!(it, Ok(true))).unwrap_or(Ok(true)) {
-            Ok(holds) => Ok(holds),
-            Err(Stop::Refused(failure)) => Err(failure),
-            Err(Stop::Broken(error)) => Err(damaged(&error)),
-        }
+        let first_other = compares.iter().map(holds).find(|it| !matches!(it, Ok(true)));
+        first_other.unwrap_or(Ok(true)).map_err(Stop::into_failure)
     }
 }

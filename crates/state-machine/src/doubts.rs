@@ -26,8 +26,12 @@ const PERIODS_MAX: usize = 4;
 /// Stamps that went back count as right after this many times the distance that they went.
 const SETBACK_WATCH: u64 = 10;
 
-/// The times between these two, without both.
-pub(crate) type Period = (Timestamp, Timestamp);
+/// The times after `from` and before `until`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Period {
+    pub(crate) from: Timestamp,
+    pub(crate) until: Timestamp,
+}
 
 /// What a shard knows about wrong dates.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -75,7 +79,7 @@ impl Doubts {
         if let Some(from) =
             self.ahead_from.filter(|from| *from < shard_time && (has_paused || is_unaware))
         {
-            self.add((from, shard_time));
+            self.add(Period { from, until: shard_time });
         }
         if dispute.earlier_ms > 0 {
             let earliest = Timestamp(stamp.0.saturating_sub(dispute.earlier_ms));
@@ -83,13 +87,13 @@ impl Doubts {
             if let Some(from) = self.ahead_from.filter(|from| *from <= earliest)
                 && stamp.0.saturating_sub(shard_time.0) > earliest.0 - from.0 + LEADER_SKEW_MS
             {
-                self.add((from, shard_time));
+                self.add(Period { from, until: shard_time });
             }
             self.ahead_from.get_or_insert(earliest);
         } else if let Some(from) = self.ahead_from.take()
             && shard_time.0.saturating_sub(stamp.0) > LEADER_SKEW_MS
         {
-            self.add((from, shard_time));
+            self.add(Period { from, until: shard_time });
         }
         let last_stamp =
             self.setback.or(self.earlier_setback).map_or(shard_time, |it| it.last_stamp);
@@ -99,7 +103,7 @@ impl Doubts {
         let [disputed_from, setback_from] = [disputed_from, setback_from]
             .map(|from| from.filter(|_| !injected_bug!(OverwrittenDatesRead)));
         for from in disputed_from.into_iter().chain(setback_from) {
-            self.add((from, stamp));
+            self.add(Period { from, until: stamp });
         }
         let from = Timestamp(shard_time.max(stamp).0.saturating_sub(1));
         if dispute.later_ms > 0 {
@@ -176,20 +180,24 @@ impl Doubts {
     }
 
     /// Adds a period by the rules of format 5, which keep only one.
-    pub(crate) fn extend(&mut self, (from, until): Period) {
-        let all = self.periods().fold((from, until), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+    pub(crate) fn extend(&mut self, period: Period) {
+        let all = self.periods().fold(period, |all, it| Period {
+            from: all.from.min(it.from),
+            until: all.until.max(it.until),
+        });
         self.periods = Default::default();
         self.periods[0] = Some(all);
     }
 
     /// Forgets the periods that end by this time.
     pub(crate) fn forget_until(&mut self, time: Timestamp) {
-        self.store(self.periods().filter(|(_, until)| *until > time).collect());
+        self.store(self.periods().filter(|it| it.until > time).collect());
     }
 
     /// Ends all periods at this time.
     pub(crate) fn end_at(&mut self, time: Timestamp) {
-        self.store(self.periods().map(|(from, until)| (from.min(time), until.min(time))).collect());
+        let end = |it: Period| Period { from: it.from.min(time), until: it.until.min(time) };
+        self.store(self.periods().map(end).collect());
     }
 
     /// Takes over the suspicions of a shard that is merged into this one.
@@ -204,12 +212,13 @@ impl Doubts {
 
     fn store(&mut self, mut all: Vec<Period>) {
         all.sort_unstable();
-        let gap = |all: &[Period], place: usize| all[place].0.0.checked_sub(all[place - 1].1.0);
+        let gap =
+            |all: &[Period], place: usize| all[place].from.0.checked_sub(all[place - 1].until.0);
         while let Some(place) = (1..all.len()).min_by_key(|place| gap(&all, *place))
             && (all.len() > PERIODS_MAX || gap(&all, place).is_none())
         {
-            let (_, until) = all.remove(place);
-            all[place - 1].1 = all[place - 1].1.max(until);
+            let removed = all.remove(place);
+            all[place - 1].until = all[place - 1].until.max(removed.until);
         }
         self.periods = std::array::from_fn(|place| all.get(place).copied());
     }
@@ -221,7 +230,7 @@ impl Doubts {
 
     pub(crate) fn encode_periods(&self, w: &mut Writer) {
         w.u8(self.periods().count() as u8);
-        for (from, until) in self.periods() {
+        for Period { from, until } in self.periods() {
             w.varint(from.0).varint(until.0);
         }
     }
@@ -245,7 +254,8 @@ impl Doubts {
         let periods = doubts.periods.get_mut(..usize::from(count));
         for period in periods.ok_or_else(|| unknown("periods in doubt", count))? {
             let from = Timestamp(r.varint("start of a period in doubt")?);
-            *period = Some((from, Timestamp(r.varint("end of a period in doubt")?)));
+            *period =
+                Some(Period { from, until: Timestamp(r.varint("end of a period in doubt")?) });
         }
         Ok(doubts)
     }
@@ -338,7 +348,7 @@ mod tests {
             doubts.on_dates_overwritten(stamp);
             shard_time = stamp;
         }
-        doubts.periods().map(|(from, until)| (from.0 / HOUR, until.0 / HOUR)).collect()
+        doubts.periods().map(|Period { from, until }| (from.0 / HOUR, until.0 / HOUR)).collect()
     }
 
     #[test]
@@ -362,8 +372,8 @@ mod tests {
     fn periods_are_joined_only_if_they_overlap_or_are_too_many() {
         let mut doubts = Doubts::default();
         let mut add = |from, until| {
-            doubts.add((Timestamp(from), Timestamp(until)));
-            doubts.periods().map(|(from, until)| (from.0, until.0)).collect::<Vec<_>>()
+            doubts.add(Period { from: Timestamp(from), until: Timestamp(until) });
+            doubts.periods().map(|Period { from, until }| (from.0, until.0)).collect::<Vec<_>>()
         };
         add(50, 60);
         assert_eq!(add(10, 20), [(10, 20), (50, 60)]);

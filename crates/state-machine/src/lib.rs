@@ -36,6 +36,7 @@ mod estimate;
 mod expiry;
 mod intent;
 mod keys;
+mod kinds;
 pub mod knobs;
 mod kv;
 mod lease;

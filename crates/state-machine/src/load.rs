@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
 use crate::keys;
-use crate::lease::attached_cost;
+use crate::lease::{LeaseTimes, attached_cost};
 use crate::stop::{Stop, refuse};
 
 impl ApplyBatch<'_> {
@@ -77,9 +77,10 @@ impl ApplyBatch<'_> {
         }
         lease.keys += records.len() as u64;
         lease.bytes += records.iter().map(|(key, it)| attached_cost(key, &it.value)).sum::<u64>();
-        self.kv.check_lease_size(id, (lease.keys, lease.bytes))?;
+        self.kv.check_lease_size(id, lease.keys, lease.bytes)?;
         if self.kv.leases.get(id).is_none() {
-            (_, lease.ttl_ms) = self.grant_lease(Some(id), (ttl_ms, 0))?;
+            (_, lease.ttl_ms) =
+                self.grant_lease(Some(id), LeaseTimes { ttl_ms, lock_delay_ms: 0 })?;
         }
         for (key, record) in records {
             let record = Record { lease: Some(id), ..record };

@@ -15,7 +15,7 @@ use crate::error::{MachineError, damaged};
 use crate::keys::{borrowed, parse_attached_key};
 use crate::knobs;
 use crate::kv::check_covers;
-use crate::lease::Lease;
+use crate::lease::{Lease, LeaseTimes};
 use crate::limits::ITEM_BYTES;
 use crate::lock::{MarkScans, Touched};
 use crate::metered::{Meter, VISITED_BYTES_MAX};
@@ -31,7 +31,7 @@ impl ApplyBatch<'_> {
     pub(crate) fn lease(&mut self, op: LeaseOp) -> Result<Reply, Stop> {
         let reply = match op {
             LeaseOp::Grant { id, ttl_ms, lock_delay_ms } => {
-                let (id, ttl_ms) = self.grant_lease(id, (ttl_ms, lock_delay_ms))?;
+                let (id, ttl_ms) = self.grant_lease(id, LeaseTimes { ttl_ms, lock_delay_ms })?;
                 LeaseReply::Granted { id, ttl_ms }
             }
             LeaseOp::GrantCopy { id, ttl_ms, lock_delay_ms, start } => {
@@ -44,7 +44,7 @@ impl ApplyBatch<'_> {
                     let text = format!("shard {shard} was merged during the grant of a lease");
                     return Err(Failure::new(Code::PreconditionFailed, text).into());
                 }
-                let (id, ttl_ms) = self.grant_lease(id, (ttl_ms, lock_delay_ms))?;
+                let (id, ttl_ms) = self.grant_lease(id, LeaseTimes { ttl_ms, lock_delay_ms })?;
                 self.kv.leases.mark_copies(id, &range);
                 LeaseReply::CopyGranted { id, ttl_ms, end: range.end }
             }
@@ -74,7 +74,7 @@ impl ApplyBatch<'_> {
     pub(crate) fn grant_lease(
         &mut self,
         id: Option<LeaseId>,
-        times: (u64, u64),
+        times: LeaseTimes,
     ) -> Result<(LeaseId, u64), Failure> {
         let (shard, kv) = (self.kv.scope.shard, &mut self.kv);
         let (id, Lease { ttl_ms, birth, .. }) =

@@ -67,12 +67,6 @@ impl ApplyBatch<'_> {
 }
 
 impl StateMachine {
-    /// Whether [`Op::UpgradeRules`] was applied.
-    #[must_use]
-    pub fn has_upgraded_rules(&self) -> bool {
-        self.counters.rules >= FormatRules::Format3
-    }
-
     /// Whether this shard has recorded that its cluster has a later format than `format`.
     #[must_use]
     pub fn has_rules_beyond(&self, format: ClusterFormat) -> bool {

@@ -143,14 +143,15 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doubts::Period;
 
     #[test]
     fn corrected_state_has_golden_bytes() {
         let mut state = State::default();
-        state.doubts.add((Timestamp(5), Timestamp(6)));
+        state.doubts.add(Period { from: Timestamp(5), until: Timestamp(6) });
         assert_eq!(state.encode(), [3, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 5, 6]);
         assert_eq!(State::decode(state.encode().into()), Ok(state));
-        state.doubts.add((Timestamp(7), Timestamp(8)));
+        state.doubts.add(Period { from: Timestamp(7), until: Timestamp(8) });
         let dispute = atoll_api::TimeDispute { earlier_ms: 2, later_ms: 9 };
         state.doubts.on_entry(Timestamp(20), dispute, Timestamp(10));
         let head = [4, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -193,13 +193,6 @@ impl StateMachine {
         self.sessions.len()
     }
 
-    /// The last use of the least recently used session, which decides when to propose
-    /// [`Op::ExpireSessions`](atoll_api::Op::ExpireSessions).
-    #[must_use]
-    pub fn oldest_session_use(&self) -> Option<Timestamp> {
-        self.sessions.oldest_use()
-    }
-
     /// Reads `key` at revision `at`, or at the current one.
     ///
     /// # Errors
@@ -212,7 +205,7 @@ impl StateMachine {
         at: Option<Revision>,
     ) -> Result<Option<KeyValue>, Failure> {
         kv::check_holds(&self.scope, key)?;
-        kv::check_readable((&self.state, &self.shape), (key, &KeyEnd::Single), at)?;
+        kv::check_readable(&self.state, &self.shape, key, &KeyEnd::Single, at)?;
         let found = match at {
             Some(at) if at < self.state.revision => {
                 let view = engine.view();
@@ -271,7 +264,7 @@ impl StateMachine {
 
     fn check_range(&self, query: &RangeQuery) -> Result<(), Failure> {
         kv::check_covers(&self.scope, &query.start, &query.end)?;
-        kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)
+        kv::check_readable(&self.state, &self.shape, &query.start, &query.end, query.at)
     }
 
     /// Reads only the values that the page returns.
@@ -310,10 +303,7 @@ impl StateMachine {
     ) -> Result<(RangePage, Expiries), Failure> {
         let found =
             kv::read_expiring_range(reads, &self.scope, &self.limits, self.state.revision, query);
-        found.map_err(|stop| match stop {
-            Stop::Refused(failure) => failure,
-            Stop::Broken(error) => damaged(&error),
-        })
+        found.map_err(Stop::into_failure)
     }
 }
 

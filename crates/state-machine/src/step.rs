@@ -7,7 +7,7 @@ use atoll_base::{Code, Failure, Term, Timestamp};
 use bytes::Bytes;
 
 use crate::counters::Counters;
-use crate::effect::Effect;
+use crate::effect::{Effect, StreamEffect};
 use crate::keys::Scope;
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
@@ -40,6 +40,11 @@ impl Step<'_, '_> {
     /// Whether a prepared transaction cancels this message, which must then stay where it is.
     pub(crate) fn is_being_cancelled(&self, stream: &Bytes, offset: u64) -> bool {
         !self.locked.is_empty() && self.locked.contains_key(&Resource::Job(stream.clone(), offset))
+    }
+
+    /// Has the leader answer the readers that wait for this stream.
+    pub(crate) fn note_stream_changed(&mut self, stream: &Bytes) {
+        self.effects.push(Effect::Stream(StreamEffect::Changed { stream: stream.clone() }));
     }
 
     /// Counts work against the budget of the entry (BUDGET-2). Every replica must do that work.

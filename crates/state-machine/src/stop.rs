@@ -4,6 +4,7 @@ use atoll_base::{Code, Failure, Feature, Retry};
 
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
+use crate::keys::Scope;
 
 /// Why an operation ends early.
 #[derive(Debug)]
@@ -15,6 +16,22 @@ pub(crate) enum Stop {
 }
 
 impl Stop {
+    /// The failure that a query returns.
+    pub(crate) fn into_failure(self) -> Failure {
+        match self {
+            Self::Refused(failure) => failure,
+            Self::Broken(error) => damaged(&error),
+        }
+    }
+
+    /// The error of a step that was checked before, and so must not be refused.
+    pub(crate) fn after_check(self, scope: &Scope) -> MachineError {
+        match self {
+            Self::Refused(failure) => scope.inconsistent(format!("late refusal: {failure}")),
+            Self::Broken(error) => error,
+        }
+    }
+
     /// Makes the need for a lost value a refusal. Only for a command that has changed nothing yet.
     pub(crate) fn refuse_if_lost(self) -> Self {
         match self {

@@ -10,7 +10,7 @@ use atoll_api::pull_query::{PullQuery, PullResponse};
 use atoll_api::{ConsumerInfo, KeyEnd, StreamInfo, Token, Worker, stream_home};
 use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::stream::{NewSubjects, UNACKNOWLEDGED_MAX, UnopenedIndex};
+use atoll_state_machine::stream::{NewSubjects, PageSize, UNACKNOWLEDGED_MAX, UnopenedIndex};
 use atoll_state_machine::{StateMachine, StreamEffect};
 use bytes::Bytes;
 
@@ -317,7 +317,7 @@ fn read(
     let now = turn.stream_now();
     if let StreamQuery::Pull { stream, query: PullQuery::Scan { select, unless, .. } } = query
         && let Some(seen) = unless
-        && state_machine.keeps_waiting(engine, (stream, select), (seen, now), new_subjects)?
+        && state_machine.keeps_waiting(engine, stream, select, seen, now, new_subjects)?
     {
         return Ok(StreamQueryResponse::Deliveries(Vec::new()));
     }
@@ -335,16 +335,17 @@ fn read(
                 }
                 ReadFrom::End => state_machine.next_offset(stream)?,
             };
-            let limits = (query.limit, knobs::message_response_bytes_max());
-            let page = state_machine.messages(engine, (stream, query.birth), from, limits)?;
+            let size =
+                PageSize { messages: query.limit, bytes: knobs::message_response_bytes_max() };
+            let page = state_machine.messages(engine, stream, query.birth, from, size)?;
             let last = page.messages.last().map(|message| message.offset + 1);
             let resume = last.unwrap_or(from.max(page.first));
             StreamQueryResponse::Messages { page, resume }
         }
         StreamQuery::Deliveries { stream, consumer, worker, after } => {
-            let limits = (*after, knobs::message_response_bytes_max());
+            let bytes_max = knobs::message_response_bytes_max();
             let deliveries =
-                state_machine.deliveries(engine, (stream, consumer), *worker, limits)?;
+                state_machine.deliveries(engine, stream, consumer, *worker, *after, bytes_max)?;
             StreamQueryResponse::Deliveries(deliveries)
         }
         StreamQuery::Info { stream, counts_only, without_deferred } => {
@@ -372,7 +373,7 @@ fn read(
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }
         StreamQuery::Pull { stream, query } => StreamQueryResponse::Pull(
-            state_machine.metered_pull_query(engine, stream, query, now, visited)?,
+            state_machine.pull_query(engine, stream, query, now, visited)?,
         ),
         StreamQuery::Targets(subjects) => {
             StreamQueryResponse::Pull(PullResponse::Targets(state_machine.push_targets(subjects)?))

@@ -498,7 +498,7 @@ impl Reads {
                 (Err(Failure::new(Code::Overloaded, text)), 0)
             }
             ReadOp::Revision { range, as_of: Some(time), .. } => {
-                let read = |()| state_machine.revisions_as_of(engine, &range, (time, turn.wall));
+                let read = |()| state_machine.revisions_as_of(engine, &range, time, turn.wall);
                 let ahead_from = state_machine.dates_ahead_from();
                 let found =
                     turn.clock.check_past(time, ahead_from, turn.config.node).and_then(read);

@@ -93,7 +93,7 @@ impl StreamCounts {
         // A copy, because the name may share its buffer with a whole entry of the log.
         let index = self.indexes.entry(Bytes::copy_from_slice(name)).or_default();
         let (engine, bytes_max) = (turn.engine.as_ref(), knobs::indexed_bytes_per_turn());
-        if !state_machine.update_unopened_index(engine, (name, index), now, bytes_max, visited) {
+        if !state_machine.update_unopened_index(engine, name, index, now, bytes_max, visited) {
             self.outdated.insert(name.clone());
         }
     }

@@ -14,7 +14,7 @@ use atoll_api::{Message, StreamInfo, dead_letters_of};
 use atoll_base::{ClusterFormat, Code, Failure, Feature, Timestamp};
 use atoll_node::Lane;
 use atoll_state_machine::StateMachine;
-use atoll_state_machine::stream::{Now, UnopenedIndex};
+use atoll_state_machine::stream::{Now, PageSize, UnopenedIndex};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -103,7 +103,7 @@ fn counted_info(
     now: Now,
 ) -> Result<StreamInfo, Violation> {
     let mut index = UnopenedIndex::default();
-    while !machine.update_unopened_index(engine, (name, &mut index), now, 5000, &mut 0) {}
+    while !machine.update_unopened_index(engine, name, &mut index, now, 5000, &mut 0) {}
     let status = machine.stream_status_at(name, Some(&index), now).map_err(refused)?;
     status.map(|it| it.info).ok_or_else(|| Violation::new(CHECKER, "an index gives no counts"))
 }
@@ -178,7 +178,8 @@ fn all_messages(
     let mut all: Vec<Message> = Vec::new();
     loop {
         let from = all.last().map_or(0, |it| it.offset + 1);
-        let page = machine.messages(engine, (name, None), from, (50, 10_000))?;
+        let page =
+            machine.messages(engine, name, None, from, PageSize { messages: 50, bytes: 10_000 })?;
         if page.messages.is_empty() {
             return Ok(all);
         }

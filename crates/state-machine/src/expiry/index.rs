@@ -22,12 +22,10 @@ use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
-use crate::knobs;
 use crate::overlay::{Overlay, Reads};
+use crate::{kinds, knobs};
 
 const VERSION: u8 = 1;
-/// Follows the name in the tree `Messages`, where streams have 0 and 1.
-const ENTRY: u8 = 2;
 
 /// A time and the key that expires at it.
 type Entry = (Timestamp, Bytes);
@@ -68,7 +66,8 @@ impl ExpiryIndex {
     pub(crate) fn update(
         &mut self,
         key: &[u8],
-        (before, after): (Option<Timestamp>, Option<Timestamp>),
+        before: Option<Timestamp>,
+        after: Option<Timestamp>,
         scope: &Scope,
         overlay: &mut Overlay<'_>,
     ) -> Result<(), MachineError> {
@@ -243,15 +242,9 @@ impl Partition {
     }
 }
 
-/// Whether a key of the tree `Messages` belongs to the index.
-pub(crate) fn is_index_entry(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && r.u8() == Some(ENTRY)
-}
-
 fn entry_key(start: &[u8], time: Timestamp, key: &[u8]) -> Vec<u8> {
     let writer = KeyWriter::with_capacity(start.len() + key.len() + 12);
-    writer.string(start).u8(ENTRY).u64(time.0).tail(key)
+    writer.string(start).u8(kinds::EXPIRING_KEY).u64(time.0).tail(key)
 }
 
 fn cost(start: &[u8], key: &[u8]) -> u64 {

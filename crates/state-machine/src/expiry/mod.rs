@@ -18,7 +18,7 @@ use atoll_api::Reply;
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
-pub(crate) use self::index::{ExpiryIndex, is_index_entry};
+pub(crate) use self::index::ExpiryIndex;
 
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;

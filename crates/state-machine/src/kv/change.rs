@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use atoll_api::KeyRange;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::ordkey::{KeyReader, KeyWriter};
+use atoll_base::ordkey::KeyWriter;
 use atoll_base::{Feature, Revision, Timestamp};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Tree};
@@ -17,8 +17,8 @@ use bytes::Bytes;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{CHANGE, Scope, borrowed, parse_change_key};
-use crate::knobs;
 use crate::overlay::{Overlay, Reads};
+use crate::{kinds, knobs};
 
 /// High nibble of the first byte of a record with one change. The low nibble is the kind.
 const SINGLE: u8 = 0x10;
@@ -28,8 +28,6 @@ const PACKED: u8 = 0x20;
 const HAS_TIMES: u8 = 0x10;
 /// The usual size of a change without its key.
 const CHANGE_BYTES: usize = 8;
-/// The kind of key in the tree `Messages`; see `docs/formats/commands.md`.
-const SEGMENT: u8 = 7;
 
 /// The revision of a change, and its `sub`.
 pub(crate) type Position = (Revision, u32);
@@ -131,18 +129,12 @@ pub(crate) struct Segment {
 impl Segment {
     /// Appends what the keys of its records begin with.
     fn prefix(&self, out: Vec<u8>) -> KeyWriter {
-        KeyWriter::onto(out).string(&self.keys.start).u8(SEGMENT).u64(self.id)
+        KeyWriter::onto(out).string(&self.keys.start).u8(kinds::SEGMENT).u64(self.id)
     }
 
     pub(super) fn straddles(&self, key: &Bytes) -> bool {
         self.keys.start < key && self.keys.contains(key)
     }
-}
-
-/// Whether a key of the tree `Messages` belongs to a segment.
-pub(crate) fn is_segment_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && r.u8() == Some(SEGMENT)
 }
 
 /// A sequence of change records: a shard's own, or those of one of its segments.
@@ -224,7 +216,8 @@ impl<'a> ChangeLog<'a> {
     pub(crate) fn first_after(
         self,
         reads: &'a dyn Reads,
-        (from, last): (Position, Revision),
+        from: Position,
+        last: Revision,
         time: Timestamp,
     ) -> Result<Option<Change>, MachineError> {
         let (mut low, mut high, mut found) = (from.0.0, last.0 + 1, None);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::read::read_newest;
 use super::{ChangeLog, Found, check_holds};
-use crate::error::{MachineError, damaged};
+use crate::error::MachineError;
 use crate::keys::{history_key, parse_history_key};
 use crate::knobs;
 use crate::overlay::Reads;
@@ -31,10 +31,7 @@ impl StateMachine {
     ) -> Result<Vec<DatedVersion>, Failure> {
         check_holds(&self.scope, key)?;
         let newest = before.map_or(self.state.revision, |it| Revision(it.0.saturating_sub(1)));
-        self.versions_until(&&*engine.view(), key, newest).map_err(|stop| match stop {
-            Stop::Refused(failure) => failure,
-            Stop::Broken(error) => damaged(&error),
-        })
+        self.versions_until(&&*engine.view(), key, newest).map_err(Stop::into_failure)
     }
 
     fn versions_until(

@@ -45,7 +45,7 @@ use atoll_base::{Code, Failure, Revision};
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
-pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes, is_segment_key};
+pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes};
 pub(crate) use read::{Found, read_at, read_current, read_expiring_range, read_version};
 pub(crate) use retention::Retention;
 pub(crate) use segments::Segments;
@@ -56,8 +56,10 @@ pub(crate) use write::{KvBatch, LostPrevious};
 
 /// Refuses compacted and future revisions.
 pub(crate) fn check_readable(
-    (state, shape): (&State, &Shape),
-    (start, end): (&[u8], &KeyEnd),
+    state: &State,
+    shape: &Shape,
+    start: &[u8],
+    end: &KeyEnd,
     at: Option<Revision>,
 ) -> Result<(), Failure> {
     let Some(at) = at else { return Ok(()) };

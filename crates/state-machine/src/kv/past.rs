@@ -35,8 +35,8 @@ use bytes::Bytes;
 
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch};
-use crate::doubts::{LEADER_SKEW_MS, TIME_AHEAD_MAX_MS};
-use crate::error::{MachineError, damaged};
+use crate::doubts::{LEADER_SKEW_MS, Period, TIME_AHEAD_MAX_MS};
+use crate::error::MachineError;
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
 use crate::stop::{Stop, refuse};
@@ -75,7 +75,7 @@ impl KvBatch<'_> {
             && time.0.saturating_sub(self.stamp.0) > LEADER_SKEW_MS
         {
             let from = self.txn_times.oldest_prepare.map_or(self.stamp, |it| it.min(self.stamp));
-            self.add_doubt((from, time));
+            self.add_doubt(Period { from, until: time });
         }
     }
 
@@ -133,7 +133,8 @@ impl StateMachine {
         &self,
         engine: &dyn Engine,
         range: &KeyRange,
-        (time, wall): (Timestamp, Timestamp),
+        time: Timestamp,
+        wall: Timestamp,
     ) -> Result<PastRevisions, Failure> {
         let (earliest, now) = (self.earliest_time(), self.state.time().max(wall));
         // A corrected shard has lost the future dates that the other shards of its transactions keep
@@ -145,7 +146,7 @@ impl StateMachine {
             let text = format!("the time is in the future: {ahead} s after that of shard {shard}");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        if let Some((from, until)) = self.period_in_doubt(time, wall) {
+        if let Some(Period { from, until }) = self.period_in_doubt(time, wall) {
             let (before, after) =
                 ((time.0 - from.0).div_ceil(1000), (until.0 - time.0).div_ceil(1000));
             let earlier =
@@ -159,12 +160,9 @@ impl StateMachine {
         }
         let parts = match time < earliest || range.is_empty() {
             true => Ok(Vec::new()),
-            false => self.parts_as_of(&&*engine.view(), range, (time, wall)),
+            false => self.parts_as_of(&&*engine.view(), range, time, wall),
         };
-        parts.map(|parts| PastRevisions { parts, earliest, now }).map_err(|stop| match stop {
-            Stop::Refused(failure) => failure,
-            Stop::Broken(error) => damaged(&error),
-        })
+        parts.map(|parts| PastRevisions { parts, earliest, now }).map_err(Stop::into_failure)
     }
 
     /// The time that a change gets now.
@@ -186,20 +184,21 @@ impl StateMachine {
         &self,
         reads: &dyn Reads,
         range: &KeyRange,
-        (time, wall): (Timestamp, Timestamp),
+        time: Timestamp,
+        wall: Timestamp,
     ) -> Result<Vec<(KeyRange, Revision)>, Stop> {
         let segments = self.segments.list.iter().filter(|it| it.keys.intersection(range).is_some());
         let mut logs = Vec::new();
         for segment in segments.map(Some).chain([None]) {
             let collected = segment.map_or(self.state.collected, |it| it.collected);
             let log = ChangeLog::new(&self.scope, segment);
-            let next = log.first_after(reads, (collected, self.state.revision), time)?;
-            next.iter().try_for_each(|it| self.check_date(it.times.applied, (time, wall)))?;
+            let next = log.first_after(reads, collected, self.state.revision, time)?;
+            next.iter().try_for_each(|it| self.check_date(it.times.applied, time, wall))?;
             logs.push(DividedLog { segment, next });
         }
         let mut starts = self.applied_revisions(&logs, range);
         if !injected_bug!(LateResolveMissed) {
-            for (start, end, revision) in self.resolved_late(reads, &logs, range, (time, wall))? {
+            for (start, end, revision) in self.resolved_late(reads, &logs, range, time, wall)? {
                 let mut rest = starts.split_off(&end);
                 if range.contains(&end) && !rest.contains_key(&end) {
                     rest.extend(starts.last_key_value().map(|(_, before)| (end, *before)));
@@ -217,11 +216,7 @@ impl StateMachine {
     }
 
     /// Refuses to compare the time with the date of a change that is far in the future.
-    fn check_date(
-        &self,
-        date: Timestamp,
-        (time, wall): (Timestamp, Timestamp),
-    ) -> Result<(), Stop> {
+    fn check_date(&self, date: Timestamp, time: Timestamp, wall: Timestamp) -> Result<(), Stop> {
         let ahead = date.0.saturating_sub(wall.max(time).0);
         if ahead <= TIME_AHEAD_MAX_MS {
             return Ok(());
@@ -268,7 +263,8 @@ impl StateMachine {
         reads: &dyn Reads,
         logs: &[DividedLog<'_>],
         range: &KeyRange,
-        (time, wall): (Timestamp, Timestamp),
+        time: Timestamp,
+        wall: Timestamp,
     ) -> Result<Vec<(Bytes, Bytes, Revision)>, Stop> {
         // Keys that others have changed meanwhile have no revision, and separate the ranges. So do
         // logs: one revision in two of them may have a third shard in between.
@@ -296,7 +292,7 @@ impl StateMachine {
                 }
                 if range.contains(&key) {
                     // Another shard may have dated its part of the transaction back already.
-                    self.check_date(times.committed, (time, wall))?;
+                    self.check_date(times.committed, time, wall)?;
                     changed
                         .entry(key)
                         .or_insert((times.committed <= time).then_some((place, revision)));

@@ -112,7 +112,8 @@ impl Retention {
     pub(crate) fn absorb(
         &mut self,
         state: &mut State,
-        (right, right_state): (&Self, &State),
+        right: &Self,
+        right_state: &State,
         rules: FormatRules,
     ) {
         let sides: [Vec<Span>; 2] =

@@ -71,7 +71,7 @@ impl KvBatch<'_> {
         let until = if wrong.0 <= now.0.saturating_add(FUTURE_MS) { wrong } else { now };
         let good_until = from.map_or(now, |from| from.min(now));
         if from.is_some() {
-            self.add_doubt((good_until, until));
+            self.add_doubt(Period { from: good_until, until });
         }
         self.state.doubts.on_dates_overwritten(good_until);
         if budget == 0 {
@@ -97,7 +97,7 @@ impl KvBatch<'_> {
     ) -> Result<Option<Timestamp>, MachineError> {
         let (log, now) = (ChangeLog::new(&self.scope, segment), self.stamp);
         let collected = segment.map_or(self.state.collected, |it| it.collected);
-        let first = log.first_after(&self.overlay, (collected, self.state.revision), now)?;
+        let first = log.first_after(&self.overlay, collected, self.state.revision, now)?;
         let Some(first) = first else { return Ok(None) };
         let before = log.last_until(&self.overlay, collected, Revision(first.revision.0 - 1))?;
         let mut good_until = before.map_or(self.state.earliest, |it| it.times.applied);
@@ -175,7 +175,8 @@ impl StateMachine {
         // Until a correction, all changes get the shard's time, however late they are.
         let is_uncorrected = shard_time.0.saturating_sub(wall.0) > TIME_AHEAD_MAX_MS;
         let latest = Timestamp(shard_time.0.saturating_add(FUTURE_MS + 1));
-        let standstill = is_uncorrected.then(|| (Timestamp(shard_time.0 - 1), latest));
-        doubts.periods().chain(standstill).find(|(from, until)| *from < time && time < *until)
+        let standstill =
+            is_uncorrected.then(|| Period { from: Timestamp(shard_time.0 - 1), until: latest });
+        doubts.periods().chain(standstill).find(|it| it.from < time && time < it.until)
     }
 }

@@ -235,7 +235,7 @@ impl KvBatch<'_> {
             }
             TxnStep::Range(query) => {
                 check_covers(&self.scope, &query.start, &query.end)?;
-                check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
+                check_readable(&self.state, &self.shape, &query.start, &query.end, query.at)?;
             }
             TxnStep::Increment(increment) => drop(self.sum_of(increment)?),
             TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
@@ -270,10 +270,7 @@ impl KvBatch<'_> {
     ) -> Result<TxnResult, MachineError> {
         // A put never overlaps a key that the same transaction wrote (`touched`), and deletes only
         // reduce the matches of later deletes, so the earlier checks still hold.
-        let late = |stop: Stop, kv: &Self| match stop {
-            Stop::Broken(error) => error,
-            Stop::Refused(failure) => kv.scope.inconsistent(format!("late refusal: {failure}")),
-        };
+
         Ok(match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 let old = match looked_up.take(&put.key) {
@@ -285,17 +282,18 @@ impl KvBatch<'_> {
                 TxnResult::Put { previous: self.do_put(put.clone(), expires_at, old, changes)? }
             }
             TxnStep::Increment(it) => {
-                self.do_increment(it, changes).map_err(|stop| late(stop, self))?
+                self.do_increment(it, changes).map_err(|stop| stop.after_check(&self.scope))?
             }
             TxnStep::Delete(delete) => {
-                let to_delete = self.to_delete(delete).map_err(|stop| late(stop, self))?;
+                let to_delete =
+                    self.to_delete(delete).map_err(|stop| stop.after_check(&self.scope))?;
                 let (deleted, previous) = self.do_delete(delete, to_delete, changes)?;
                 TxnResult::Delete { deleted, previous }
             }
             TxnStep::Range(query) => {
                 let newest = if changes.count > 0 { changes.revision } else { self.state.revision };
                 let page = read_range(&self.overlay, &self.scope, &self.limits, newest, query);
-                TxnResult::Range(page.map_err(|stop| late(stop, self))?)
+                TxnResult::Range(page.map_err(|stop| stop.after_check(&self.scope))?)
             }
             // `ApplyBatch::txn` runs stream steps after all keys are written.
             TxnStep::Stream(_) => TxnResult::Stream(StreamReply::Done),

@@ -190,14 +190,10 @@ impl<'a> KvBatch<'a> {
             Some(record) => (lease.keys, attached_cost(&put.key, &record.value)),
             None => (lease.keys + 1, 0),
         };
-        self.check_lease_size(id, (keys, lease.bytes.saturating_sub(freed) + cost))
+        self.check_lease_size(id, keys, lease.bytes.saturating_sub(freed) + cost)
     }
 
-    pub(crate) fn check_lease_size(
-        &self,
-        id: LeaseId,
-        (keys, bytes): (u64, u64),
-    ) -> Result<(), Stop> {
+    pub(crate) fn check_lease_size(&self, id: LeaseId, keys: u64, bytes: u64) -> Result<(), Stop> {
         let (keys_max, bytes_max) = (self.limits.lease_keys_max, self.limits.lease_bytes_max);
         if keys <= keys_max && bytes <= bytes_max {
             return Ok(());
@@ -298,7 +294,7 @@ impl<'a> KvBatch<'a> {
         let old_time = old.as_ref().and_then(Found::expires_at);
         let time =
             expires_at.or(old_time.filter(|_| put.ignore_lease || injected_bug!(ExpiryInherited)));
-        self.expiry.update(&put.key, (old_time, time), &self.scope, &mut self.overlay)?;
+        self.expiry.update(&put.key, old_time, time, &self.scope, &mut self.overlay)?;
         let revision = changes.revision;
         let before = old.as_ref().map(|found| &found.record);
         let prev_kv = put.prev_kv;
@@ -331,7 +327,7 @@ impl<'a> KvBatch<'a> {
             self.overlay.delete(self.scope.current(), key.clone());
             self.attach(&key, Some(&found.record), None);
             self.marks().forget(&key)?;
-            self.expiry.update(&key, (found.expires_at(), None), &self.scope, &mut self.overlay)?;
+            self.expiry.update(&key, found.expires_at(), None, &self.scope, &mut self.overlay)?;
             let is_lost = found.is_lost();
             let old = self.supersede(&key, Some(found));
             let tombstone = Bytes::from_static(TOMBSTONE_BYTES);

@@ -32,4 +32,4 @@ mod owners;
 mod table;
 
 pub use table::Lease;
-pub(crate) use table::{LeaseTable, attached_cost};
+pub(crate) use table::{LeaseTable, LeaseTimes, attached_cost};

@@ -45,6 +45,13 @@ pub struct Lease {
     pub is_lost: bool,
 }
 
+/// The durations that the grant of a lease asks for; see [`Lease`].
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseTimes {
+    pub(crate) ttl_ms: u64,
+    pub(crate) lock_delay_ms: u64,
+}
+
 /// The size of an attached pair in [`Lease::bytes`].
 pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
@@ -106,7 +113,7 @@ impl LeaseTable {
         &mut self,
         shard: ShardId,
         id: Option<LeaseId>,
-        (ttl_ms, lock_delay_ms): (u64, u64),
+        LeaseTimes { ttl_ms, lock_delay_ms }: LeaseTimes,
         limits: &MachineLimits,
         counters: &mut Counters,
     ) -> Result<(LeaseId, Lease), Failure> {

@@ -47,10 +47,6 @@ impl SessionTable {
         self.clients.len()
     }
 
-    pub(crate) fn oldest_use(&self) -> Option<Timestamp> {
-        self.clients.values().map(ClientSessions::last_used).min()
-    }
-
     /// Loads a record from the engine. Records must come in the order of their keys.
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "session key", offset: 0, needed: 1 };

@@ -67,7 +67,7 @@ impl ApplyBatch<'_> {
             self.require_rules(Feature::HistoryLimits);
             let kv = &mut self.kv;
             let rules = kv.counters.rules.max(right.counters.rules);
-            kv.retention.absorb(&mut kv.state, (&right.retention, &right.state), rules);
+            kv.retention.absorb(&mut kv.state, &right.retention, &right.state, rules);
             kv.retention.has_holds |= right.may_have_holds();
             kv.retention.store(&kv.scope, &mut kv.overlay);
         }

@@ -13,9 +13,9 @@ use super::chunk::{Body, Chunk, Part, SnapshotHead};
 use super::spans::TreeSpan;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
+use crate::kinds;
 use crate::state::State;
 use crate::state_machine::StateMachine;
-use crate::stream::is_id_key;
 
 /// Returns a shard's state chunk by chunk; holds one view until dropped.
 pub struct SnapshotReader {
@@ -148,7 +148,7 @@ impl SnapshotReader {
                     || (injected_bug!(IdsNotInSnapshot) && tag == Some(&keys::MESSAGE_ID))
                     || (injected_bug!(IdsNotInSnapshot)
                         && *part == Part::Messages
-                        && is_id_key(&key))
+                        && kinds::is_any(&key, &[kinds::ID_INDEX, kinds::ID_QUEUE]))
                 {
                     continue;
                 }

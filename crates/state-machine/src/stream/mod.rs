@@ -104,16 +104,13 @@ pub use atoll_api::stream_op::{
 };
 
 pub use backup::view::StreamView;
-pub(crate) use consumers::backlog::is_backlog_key;
 pub use consumers::delay::Now;
 pub use health::{DueSearch, PendingWork};
-pub(crate) use jobs::name_index::is_name_key;
 pub use jobs::unopened::UnopenedIndex;
-pub(crate) use messages::stored_ids::is_id_key;
+pub use messages::read::PageSize;
 pub use pull::read::NewSubjects;
 pub(crate) use records::record::parse_message_key;
 pub use schedules::index::ScheduleIndex;
-pub(crate) use schedules::index::is_schedule_key;
 pub use schedules::read::Obstacle;
 pub use schedules::skips::Skips;
 pub use schedules::state::ScheduleState;

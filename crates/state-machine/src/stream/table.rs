@@ -19,9 +19,6 @@ use super::consumers::delay::Now;
 use super::consumers::usage::UsageTotals;
 use super::state::StreamState;
 use super::{FEW_STREAMS_MAX, NAME_BYTES_MAX, STREAMS_MAX};
-use crate::effect::{Effect, StreamEffect};
-use crate::error::MachineError;
-use crate::keys::Scope;
 use crate::overlay::STEP_BYTES;
 use crate::shares::{Share, User, share_of};
 use crate::step::Step;
@@ -93,14 +90,6 @@ pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
     refuse(Code::InvalidArgument, text)
 }
 
-/// The error for a step that was checked before, so that it can't be refused.
-pub(super) fn late(scope: &Scope, stop: Stop) -> MachineError {
-    match stop {
-        Stop::Broken(error) => error,
-        Stop::Refused(failure) => scope.inconsistent(format!("late refusal: {failure}")),
-    }
-}
-
 /// An `Overloaded` refusal. It is stored, so only a retry with a new command id can succeed.
 pub(super) fn full(text: String) -> Stop {
     Stop::Refused(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
@@ -169,7 +158,7 @@ impl StreamTable {
             }
             StreamOp::Update { stream, update } => self.update(&stream, update)?,
             StreamOp::Redrive { stream, before, limit } => {
-                return self.redrive(&stream, (before, limit), step).map(published);
+                return self.redrive(&stream, before, limit, step).map(published);
             }
             StreamOp::Join(join) => return self.join(join, step).map(Reply::Stream),
             StreamOp::Pull { stream, op } => {
@@ -180,10 +169,10 @@ impl StreamTable {
             }
             StreamOp::Queue { stream, op } => return self.change_jobs(&stream, op, step),
             StreamOp::Control { stream, name, op } => {
-                return self.control((&stream, &name), op, step).map(Reply::Stream);
+                return self.control(&stream, &name, op, step).map(Reply::Stream);
             }
             StreamOp::Leave { stream, consumer, worker } => {
-                self.leave((&stream, &consumer), worker, step)?;
+                self.leave(&stream, &consumer, worker, step)?;
             }
             StreamOp::Report(report) => self.report(&report, step)?,
             StreamOp::Ack(delivery) => self.ack(&delivery, step)?,
@@ -331,8 +320,7 @@ impl StreamTable {
             }
             self.delete_consumers(&name, step);
             self.delete_controls(&name, step);
-            let stream = name.clone();
-            step.effects.push(Effect::Stream(StreamEffect::Changed { stream }));
+            step.note_stream_changed(&name);
             self.removable.insert(name);
         }
         Ok(())

@@ -9,6 +9,7 @@ use atoll_api::{
     PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, TxnOp, TxnStep,
 };
 use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Timestamp};
+use atoll_state_machine::stream::PageSize;
 use atoll_state_machine::{
     MachineLimits, OnDamage, Poll, PollLimits, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
@@ -200,8 +201,13 @@ fn stream_is_read_around_a_damaged_message_and_removes_it() {
     let second = replica.engine.view().scan(tree, all, Direction::Forward).nth(1).unwrap().unwrap();
     replica.engine.damage_value(tree, &second.0);
     let count_from = |replica: &Replica, from| {
-        let page =
-            replica.state_machine.messages(&replica.engine, (&stream, None), from, (9, 1 << 20));
+        let page = replica.state_machine.messages(
+            &replica.engine,
+            &stream,
+            None,
+            from,
+            PageSize { messages: 9, bytes: 1 << 20 },
+        );
         page.map(|it| it.messages.len()).map_err(|failure| failure.code)
     };
     assert_eq!(

@@ -1,13 +1,13 @@
 //! The participant's side of cross-shard transactions (TXN-1 to TXN-5).
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use crate::support::{Replica, identified};
+use crate::support::{Replica, identified, plain_join};
 use atoll_api::{
     AcquireOp, Appended, Command, CommandId, CommitOnceOp, CommitRecord, Compare, CompareTarget,
-    Decision, DeleteOp, DeliveryId, Guard, GuardedOp, HistoryOp, IntentOp, IntentReply, JoinOp,
-    KeyEnd, KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op, PartKey,
-    PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, StreamReply, StreamStep, Token,
-    TxnId, TxnOp, TxnResult, TxnStep, Wait, Worker,
+    Decision, DeleteOp, DeliveryId, Guard, GuardedOp, HistoryOp, IntentOp, IntentReply, KeyEnd,
+    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op, PartKey, PutOp,
+    RangeQuery, Relation, Reply, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnId,
+    TxnOp, TxnResult, TxnStep, Wait, Worker,
 };
 use atoll_base::{ClientId, Code, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::{MachineLimits, StateMachine};
@@ -272,24 +272,10 @@ fn with_delivery() -> (Replica, DeliveryId) {
         (Some(WORKER.lease), StreamOptions { max_messages: Some(3), ..StreamOptions::default() });
     run(&mut replica, Op::Lease(LeaseOp::Grant { id, ttl_ms: 5_000, lock_delay_ms: 0 }));
     run(&mut replica, Op::Stream(StreamOp::Create { stream: JOBS, options }));
-    let (stream, consumer, worker, prefetch) = (JOBS, JOBS, WORKER, 1);
-    let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join = JoinOp {
-        stream,
-        consumer,
-        worker,
-        prefetch,
-        from,
-        by_key,
-        tries,
-        hold_ms,
-        reports: false,
-        may_lapse: false,
-    };
+    let join = plain_join(JOBS, JOBS, WORKER, 1);
     run(&mut replica, Op::Stream(StreamOp::Join(join)));
     run(&mut replica, publish(NewMessage { id: Some("first".into()), ..NewMessage::default() }));
-    let held =
-        replica.state_machine.deliveries(&replica.engine, (&JOBS, &JOBS), WORKER, (Token(0), 1));
+    let held = replica.state_machine.deliveries(&replica.engine, &JOBS, &JOBS, WORKER, Token(0), 1);
     let token = held.unwrap()[0].token;
     (replica, DeliveryId { stream: JOBS, consumer: JOBS, offset: 1, token })
 }

@@ -120,10 +120,10 @@ fn rules_of_format_3_survive_merge_and_split() {
     let mut left = new();
     let mut right = split(&mut left);
     run(&mut right, Op::UpgradeRules);
-    assert!(!left.state_machine.has_upgraded_rules());
+    assert!(!left.has_upgraded_rules());
     merge(&mut left, &mut right, 0);
-    assert!(left.state_machine.has_upgraded_rules());
-    assert!(split_at(&mut left, Epoch(6)).state_machine.has_upgraded_rules());
+    assert!(left.has_upgraded_rules());
+    assert!(split_at(&mut left, Epoch(6)).has_upgraded_rules());
 }
 
 #[test]

@@ -64,8 +64,13 @@ fn txn_id(number: u64) -> TxnId {
 }
 
 fn earliest(shard: &Replica) -> u64 {
-    let times = (Timestamp(0), Timestamp(u64::MAX));
-    shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times).unwrap().earliest.0
+    let (time, wall) = (Timestamp(0), Timestamp(u64::MAX));
+    shard
+        .state_machine
+        .revisions_as_of(&shard.engine, &shard.range(), time, wall)
+        .unwrap()
+        .earliest
+        .0
 }
 
 /// A keyspace whose leaders have wrong clocks, and the changes that it must show.
@@ -165,7 +170,7 @@ impl Keyspace {
         let mut count = 0;
         for Replica { state_machine, engine, .. } in &self.shards {
             let range = state_machine.key_range();
-            let past = state_machine.revisions_as_of(engine, range, (time, time)).unwrap();
+            let past = state_machine.revisions_as_of(engine, range, time, time).unwrap();
             assert!(past.earliest <= self.compacted_until, "seed {seed}: {past:?}");
             assert_eq!(past.parts.is_empty(), time < past.earliest, "seed {seed}: {past:?}");
             for (range, revision) in &past.parts {
@@ -220,8 +225,8 @@ fn late_parts_with_one_revision_leave_the_shard_between_them_alone() {
     }
     left.merge(50, middle, Epoch(4));
     left.merge(50, right, Epoch(5));
-    let times = (Timestamp(27), Timestamp(50));
-    let past = left.state_machine.revisions_as_of(&left.engine, &left.range(), times).unwrap();
+    let (time, wall) = (Timestamp(27), Timestamp(50));
+    let past = left.state_machine.revisions_as_of(&left.engine, &left.range(), time, wall).unwrap();
     let revision = |key: Bytes| past.parts.iter().find(|it| it.0.contains(&key)).unwrap().1.0;
     assert_eq!([a, m, z].map(revision), [2, 5, 2]);
 }
@@ -271,8 +276,8 @@ fn times_that_wrong_clocks_hide_are_refused() {
         shard.succeed(stamp, Op::Put(put(&key, stamp)));
     }
     let ask = |time| {
-        let times = (Timestamp(time), Timestamp(50));
-        let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times);
+        let (time, wall) = (Timestamp(time), Timestamp(50));
+        let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), time, wall);
         found.map(|it| it.parts[0].1).map_err(|failure| failure.code)
     };
     assert_eq!(ask(15), Ok(Revision(2)));
@@ -297,8 +302,9 @@ fn corrected_shard_refuses_only_the_times_in_doubt() {
         shard.succeed(10_000, Op::Put(put(&key, 0)));
         let shard = shard.installed();
         let ask = |time| {
-            let times = (Timestamp(time), Timestamp(11_000));
-            let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times);
+            let (time, wall) = (Timestamp(time), Timestamp(11_000));
+            let found =
+                shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), time, wall);
             found.map(|it| it.parts[0].1.0).map_err(|failure| failure.code)
         };
         let expected = [Ok(2), Err(Code::PreconditionFailed), Ok(3 + changes), Ok(4 + changes)];

@@ -148,7 +148,7 @@ fn idle_sessions_expire_by_log_time() {
     // An older timestamp does not move the clock.
     replica.run(50, identified(3, 1, 1, put("1")));
     assert_eq!(replica.state_machine.clock(), Timestamp(200));
-    assert_eq!(replica.state_machine.oldest_session_use(), Some(Timestamp(100)));
+
     let expire = Op::ExpireSessions { unused_since: Timestamp(200) };
     assert_eq!(replica.run(300, Command::anonymous(expire)), Reply::SessionsExpired { count: 1 });
     replica.reopen();

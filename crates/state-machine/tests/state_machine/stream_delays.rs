@@ -1,7 +1,7 @@
 //! Messages that consumers get only after a delay.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use crate::support::Replica;
+use crate::support::{Replica, plain_join};
 use atoll_api::{
     Command, JoinOp, LeaseOp, NewMessage, Op, Reply, StreamOp, StreamOptions, Token, Worker,
 };
@@ -15,20 +15,7 @@ const WORKER: Worker = Worker { lease: LeaseId(1), number: 1 };
 
 fn with_worker(by_key: bool) -> Replica {
     let mut replica = Replica::new(MachineLimits::default());
-    let (stream, consumer, worker, prefetch) = (NAME, NAME, WORKER, 200);
-    let (from, tries, hold_ms) = (None, None, None);
-    let join = JoinOp {
-        stream,
-        consumer,
-        worker,
-        prefetch,
-        from,
-        by_key,
-        tries,
-        hold_ms,
-        reports: false,
-        may_lapse: false,
-    };
+    let join = JoinOp { by_key, ..plain_join(NAME, NAME, WORKER, 200) };
     for op in [
         Op::Lease(LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5_000, lock_delay_ms: 0 }),
         Op::Stream(StreamOp::Create { stream: NAME, options: StreamOptions::default() }),
@@ -48,12 +35,8 @@ fn publish(replica: &mut Replica, key: &'static str, delay_ms: u64, count: usize
 /// The offsets that the worker has after an empty entry at this time.
 fn held_at(replica: &mut Replica, time: u64) -> Vec<u64> {
     replica.apply(&[replica.entry(time, &[])]);
-    let held = replica.state_machine.deliveries(
-        &replica.engine,
-        (&NAME, &NAME),
-        WORKER,
-        (Token(0), u64::MAX),
-    );
+    let held =
+        replica.state_machine.deliveries(&replica.engine, &NAME, &NAME, WORKER, Token(0), u64::MAX);
     held.unwrap().iter().map(|delivery| delivery.message.offset).collect()
 }
 

@@ -2,7 +2,7 @@
 //! builds, since they apply the same log. The digest comes from such a build and never changes.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use crate::support::Replica;
+use crate::support::{Replica, plain_join};
 use atoll_api::{
     Command, DeliveryId, JoinOp, LeaseOp, NewMessage, Op, Retention, StreamOp, StreamOptions,
     Worker,
@@ -27,19 +27,8 @@ fn command(rng: &mut Rng, timers: &[Effect]) -> Op {
         (3, _) => return Op::Lease(LeaseOp::Revoke { id: lease }),
         (4..=7, _) => {
             let (from, by_key) = (rng.chance(1, 3).then(|| rng.below(20)), consumer == "by key");
-            let (prefetch, tries, hold_ms) = (rng.range(1, 5), Some(2), Some(100));
-            StreamOp::Join(JoinOp {
-                stream,
-                consumer,
-                worker,
-                prefetch,
-                from,
-                by_key,
-                tries,
-                hold_ms,
-                reports: false,
-                may_lapse: false,
-            })
+            let plain = plain_join(stream, consumer, worker, rng.range(1, 5));
+            StreamOp::Join(JoinOp { from, by_key, tries: Some(2), hold_ms: Some(100), ..plain })
         }
         (8, _) => StreamOp::Leave { stream, consumer, worker },
         (9, _) => StreamOp::DeleteConsumer { stream, consumer },

@@ -7,14 +7,14 @@ mod jobs;
 mod named_jobs;
 mod verdicts;
 
-use crate::support::Replica;
+use crate::support::{Replica, plain_join};
 use atoll_api::{
     Command, DeliveryId, HistoryOp, JoinOp, LeaseOp, NewMessage, Op, Reply, Retention, StreamOp,
     StreamOptions, StreamReply, StreamStatus, StreamUpdate, TimeDispute, Token, Worker,
 };
 use atoll_base::{Code, Entry, EntryKind, LeaseId, Term, Timestamp};
 use atoll_state_machine::MachineLimits;
-use atoll_state_machine::stream::OPEN_MAX;
+use atoll_state_machine::stream::{OPEN_MAX, PageSize};
 use bytes::Bytes;
 
 const JOBS: Bytes = Bytes::from_static(b"jobs");
@@ -102,20 +102,8 @@ impl Shard {
     }
 
     fn join_with_tries(&mut self, consumer: &'static str, prefetch: u64, tries: u64) {
-        let (by_key, consumer) = (consumer == "by key", consumer.into());
-        let (stream, worker, from, tries, hold_ms) = (JOBS, WORKER, None, Some(tries), None);
-        let join = JoinOp {
-            stream,
-            consumer,
-            worker,
-            prefetch,
-            from,
-            by_key,
-            tries,
-            hold_ms,
-            reports: false,
-            may_lapse: false,
-        };
+        let plain = plain_join(JOBS, consumer.into(), WORKER, prefetch);
+        let join = JoinOp { by_key: consumer == "by key", tries: Some(tries), ..plain };
         self.run(StreamOp::Join(join)).unwrap();
     }
 
@@ -139,8 +127,7 @@ impl Shard {
 
     fn deliveries(&self, consumer: &'static str) -> Vec<DeliveryId> {
         let (Replica { state_machine, engine, .. }, consumer) = (&self.steady, consumer.into());
-        let all =
-            state_machine.deliveries(engine, (&JOBS, &consumer), WORKER, (Token(0), u64::MAX));
+        let all = state_machine.deliveries(engine, &JOBS, &consumer, WORKER, Token(0), u64::MAX);
         let id =
             |offset, token| DeliveryId { stream: JOBS, consumer: consumer.clone(), offset, token };
         all.unwrap().iter().map(|one| id(one.message.offset, one.token)).collect()
@@ -334,7 +321,8 @@ fn redrive_moves_what_fits_to_the_consumer_that_failed() {
     shard.run(StreamOp::DeleteConsumer { stream: JOBS, consumer }).unwrap();
     assert_eq!((shard.redrive(9), shard.held("b")), (Ok(vec![7, 8]), vec![7, 8]));
     let Replica { state_machine, engine, .. } = &shard.steady;
-    let page = state_machine.messages(engine, (&JOBS, None), 0, (1, 1)).unwrap();
+    let page =
+        state_machine.messages(engine, &JOBS, None, 0, PageSize { messages: 1, bytes: 1 }).unwrap();
     assert_eq!(page.messages[0].headers, [("atoll-redriven-for".into(), "a".into())]);
 }
 
@@ -349,20 +337,8 @@ fn redrive_loses_nothing_and_takes_nothing_from_a_worker() {
     assert_eq!(shard.held("a"), [5, 6, 7]);
     shard.settle_all("a", StreamOp::Ack);
 
-    let (stream, consumer, worker) = (Bytes::from("jobs.dead"), Bytes::from("d"), WORKER);
-    let (prefetch, from, by_key, tries, hold_ms) = (1, None, false, None, None);
-    let join = JoinOp {
-        stream,
-        consumer,
-        worker,
-        prefetch,
-        from,
-        by_key,
-        tries,
-        hold_ms,
-        reports: false,
-        may_lapse: false,
-    };
+    let worker = WORKER;
+    let join = plain_join("jobs.dead".into(), "d".into(), worker, 1);
     shard.run(StreamOp::Join(join.clone())).unwrap();
     assert_eq!(shard.redrive(9), Err(Code::PreconditionFailed));
     shard.run(StreamOp::Leave { stream: join.stream, consumer: join.consumer, worker }).unwrap();

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{Replica, SHARD};
+use crate::support::{Replica, SHARD, plain_join};
 use atoll_api::{
     Appended, Command, Delivery, DeliveryId, JoinOp, KeyRange, LeaseOp, Message, NewMessage, Op,
     PutOp, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp,
     TxnResult, TxnStep, Worker, dead_letters_of,
 };
 use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term, Timestamp};
+use atoll_state_machine::stream::PageSize;
 use atoll_state_machine::{Effect, MachineLimits, SnapshotWriter, StreamEffect};
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -114,24 +115,29 @@ impl World {
 
     fn has(&self, (stream, consumer, worker): &(Bytes, Bytes, Worker)) -> Vec<Delivery> {
         let Replica { state_machine, engine, .. } = &self.replica;
-        state_machine.deliveries(engine, (stream, consumer), *worker, (Token(0), u64::MAX)).unwrap()
+        state_machine.deliveries(engine, stream, consumer, *worker, Token(0), u64::MAX).unwrap()
     }
 
     fn kept(&self, stream: &Bytes) -> BTreeSet<u64> {
         let Replica { state_machine, engine, .. } = &self.replica;
-        let all = state_machine.messages(engine, (stream, None), 0, (u64::MAX, u64::MAX)).unwrap();
+        let all = state_machine.messages(engine, stream, None, 0, PageSize::UNLIMITED).unwrap();
         all.messages.iter().map(|message| message.offset).collect()
     }
 
     fn is_upgraded(&self) -> bool {
-        self.replica.state_machine.has_upgraded_rules()
+        self.replica.has_upgraded_rules()
     }
 
     fn redrive(&mut self) {
         let Replica { state_machine, engine, .. } = &self.replica;
         let (dead, limit) = (dead_letters_of(&WORK), self.rng.range(1, 3));
-        let Ok(letters) = state_machine.messages(engine, (&dead, None), 0, (limit, u64::MAX))
-        else {
+        let Ok(letters) = state_machine.messages(
+            engine,
+            &dead,
+            None,
+            0,
+            PageSize { messages: limit, bytes: u64::MAX },
+        ) else {
             return;
         };
         let op = StreamOp::Redrive { stream: WORK, before: u64::MAX, limit };
@@ -286,7 +292,7 @@ impl World {
         }
         for (stream, consumer, worker) in &ended {
             let Replica { state_machine, engine, .. } = &self.replica;
-            let has = state_machine.deliveries(engine, (stream, consumer), *worker, (Token(0), 1));
+            let has = state_machine.deliveries(engine, stream, consumer, *worker, Token(0), 1);
             assert!(has.is_err(), "STREAM-7: {worker:?} is still joined");
         }
     }
@@ -424,8 +430,7 @@ impl World {
         }
         for stream in [WORK, LOG] {
             let name = dead_letters_of(&stream);
-            let Ok(letters) =
-                state_machine.messages(engine, (&name, None), 0, (u64::MAX, u64::MAX))
+            let Ok(letters) = state_machine.messages(engine, &name, None, 0, PageSize::UNLIMITED)
             else {
                 continue;
             };
@@ -461,20 +466,7 @@ fn transaction_acknowledges_publishes_and_writes_at_once_or_not_at_all() {
     };
     world.run(Op::Lease(LeaseOp::Grant { id: Some(LeaseId(1)), ttl_ms: 5000, lock_delay_ms: 0 }));
     let worker = Worker { lease: LeaseId(1), number: 1 };
-    let (stream, consumer, prefetch) = (WORK, PLAIN, 1);
-    let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join = JoinOp {
-        stream,
-        consumer,
-        worker,
-        prefetch,
-        from,
-        by_key,
-        tries,
-        hold_ms,
-        reports: false,
-        may_lapse: false,
-    };
+    let join = plain_join(WORK, PLAIN, worker, 1);
     world.stream(StreamOp::Join(join)).unwrap();
     let job = NewMessage { body: Bytes::from("job"), ..NewMessage::default() };
     world.stream(StreamOp::Publish { stream: WORK, messages: vec![job] }).unwrap();

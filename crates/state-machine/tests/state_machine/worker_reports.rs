@@ -8,7 +8,7 @@ use atoll_base::{Code, LeaseId, Term};
 use atoll_state_machine::{Effect, MachineLimits, StreamEffect};
 use bytes::Bytes;
 
-use crate::support::Replica;
+use crate::support::{Replica, plain_join};
 
 const JOBS: Bytes = Bytes::from_static(b"jobs");
 const CONSUMER: Bytes = Bytes::from_static(b"c");
@@ -44,20 +44,8 @@ impl Shard {
     }
 
     fn join(&mut self, number: u64, prefetch: u64) {
-        let (stream, consumer, worker) = (JOBS, CONSUMER, worker(number));
-        let (from, by_key, tries, hold_ms, reports) = (None, false, None, Some(500), true);
-        let join = JoinOp {
-            stream,
-            consumer,
-            worker,
-            prefetch,
-            from,
-            by_key,
-            tries,
-            hold_ms,
-            reports,
-            may_lapse: false,
-        };
+        let plain = plain_join(JOBS, CONSUMER, worker(number), prefetch);
+        let join = JoinOp { hold_ms: Some(500), reports: true, ..plain };
         self.run(StreamOp::Join(join)).unwrap();
     }
 
@@ -81,8 +69,9 @@ impl Shard {
     /// The offset, the failures and the suspicion of each message of a worker.
     fn has(&self, number: u64) -> Vec<(u64, u64, bool)> {
         let Replica { state_machine, engine, .. } = &self.0;
-        let limits = (Token(0), u64::MAX);
-        let all = state_machine.deliveries(engine, (&JOBS, &CONSUMER), worker(number), limits);
+
+        let all =
+            state_machine.deliveries(engine, &JOBS, &CONSUMER, worker(number), Token(0), u64::MAX);
         all.unwrap().iter().map(|it| (it.message.offset, it.failures, it.is_suspect)).collect()
     }
 

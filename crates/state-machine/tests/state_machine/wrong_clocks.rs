@@ -11,6 +11,7 @@ use atoll_api::{
 };
 use atoll_base::{ClientId, Code, EntryKind, KeyspaceId, LeaseId, Sequence, Term, Timestamp};
 use atoll_state_machine::MachineLimits;
+use atoll_state_machine::stream::PageSize;
 use bytes::Bytes;
 
 use crate::support::Replica;
@@ -51,8 +52,8 @@ fn run(shard: &mut Replica, stamp: u64, dispute: TimeDispute, ops: &[Op]) {
 }
 
 fn revision_as_of(shard: &Replica, time: u64, wall: u64) -> Result<u64, Code> {
-    let times = (Timestamp(time), Timestamp(wall));
-    let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times);
+    let (time, wall) = (Timestamp(time), Timestamp(wall));
+    let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), time, wall);
     found.map(|it| it.parts[0].1.0).map_err(|failure| failure.code)
 }
 
@@ -112,8 +113,8 @@ fn create_stream(shard: &mut Replica, max_age_ms: Option<u64>) {
 }
 
 fn delivered(shard: &Replica) -> Vec<u64> {
-    let all = (Token(0), u64::MAX);
-    let held = shard.state_machine.deliveries(&shard.engine, (&NAME, &NAME), WORKER, all);
+    let held =
+        shard.state_machine.deliveries(&shard.engine, &NAME, &NAME, WORKER, Token(0), u64::MAX);
     held.unwrap().iter().map(|it| it.message.offset).collect()
 }
 
@@ -416,7 +417,9 @@ fn read_since_a_time_misses_nothing_after_format_2_has_dated_messages_too_late()
             shard.succeed(NOW + offset, publish(0));
         }
         let Replica { state_machine, engine, .. } = &shard;
-        let page = state_machine.messages(engine, (&NAME, None), misdated, (2, u64::MAX)).unwrap();
+        let page = state_machine
+            .messages(engine, &NAME, None, misdated, PageSize { messages: 2, bytes: u64::MAX })
+            .unwrap();
         let stamps = Vec::from_iter(page.messages.iter().map(|it| it.appended_at.0));
         assert_eq!(stamps, [NOW + DAY + misdated, NOW + misdated + 1]);
         for offset in 1..=8 {

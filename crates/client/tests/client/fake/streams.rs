@@ -15,8 +15,14 @@ impl State {
         let state_machine = &self.shards[&shard].state_machine;
         let response = match query {
             StreamQuery::Deliveries { stream, consumer, worker, after } => {
-                let (names, limits) = ((&stream, &consumer), (after, 1 << 20));
-                match state_machine.deliveries(&self.engine, names, worker, limits) {
+                match state_machine.deliveries(
+                    &self.engine,
+                    &stream,
+                    &consumer,
+                    worker,
+                    after,
+                    1 << 20,
+                ) {
                     // A real leader lets the poll wait. This makes the worker ask again.
                     Ok(none) if none.is_empty() => {
                         Err(Failure::new(Code::Overloaded, "no message"))

@@ -151,6 +151,6 @@ impl Reads<'_> {
     }
 
     fn ask(&self, query: &PullQuery) -> Result<PullResponse, Violation> {
-        self.machine.pull_query(self.engine, self.name, query, self.now()).map_err(refused)
+        self.machine.pull_query(self.engine, self.name, query, self.now(), &mut 0).map_err(refused)
     }
 }

@@ -5,6 +5,7 @@ use atoll_api::{
     StreamOptions, TxnResult,
 };
 use atoll_base::{Revision, ShardId, Timestamp};
+use atoll_state_machine::stream::PageSize;
 use atoll_storage::{Engine, MemEngine};
 
 use super::workload::{KEYS, KEYS_PER_SHARD, key};
@@ -38,7 +39,7 @@ impl Shard {
     pub(super) fn content(&self, range: &KeyRange) -> (Vec<KeyValue>, Vec<Message>) {
         let mut kvs = self.read(&RangeQuery::new(range.start.clone(), range.key_end())).kvs;
         kvs.iter_mut().for_each(clear);
-        let page = self.state.messages(&self.engine, (&range.start, None), 1, (u64::MAX, u64::MAX));
+        let page = self.state.messages(&self.engine, &range.start, None, 1, PageSize::UNLIMITED);
         (kvs, page.expect("the range has a stream").messages)
     }
 }

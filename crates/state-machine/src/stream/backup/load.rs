@@ -15,7 +15,6 @@ use atoll_base::{Code, Feature, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
-use crate::effect::{Effect, StreamEffect};
 use crate::kv::check_holds;
 use crate::step::Step;
 use crate::stop::{Stop, refuse};
@@ -25,7 +24,7 @@ use crate::stream::consumers::delay::Delay;
 use crate::stream::jetstream::configure::check_extras;
 use crate::stream::messages::origin::redriven_for;
 use crate::stream::messages::publish::Encoded;
-use crate::stream::pull::commands::check_count;
+use crate::stream::pull::commands::{Names, check_count};
 use crate::stream::pull::state::PullState;
 use crate::stream::records::stored::{decode, next_message};
 use crate::stream::state::{Restore, StreamState};
@@ -154,13 +153,14 @@ impl StreamTable {
                 stream.restore()
             }
             PullLoad::Unacknowledged { consumer, offsets, cursor } => {
-                stream.load_unacknowledged((name, &consumer), (&offsets, cursor), step)?;
+                let names = Names { stream: name, consumer: &consumer };
+                stream.load_unacknowledged(names, &offsets, cursor, step)?;
                 stream.restore()
             }
             PullLoad::Errors(consumer, errors) => {
                 check_count("errors", errors.len(), ERRORS_MAX)?;
                 let takes_workers = stream.keep() == Keep::Limits;
-                let found = stream.consumer_mut((name, &consumer))?;
+                let found = stream.consumer_mut(Names { stream: name, consumer: &consumer })?;
                 if !takes_workers || found.pull.is_some() || !found.members().is_empty() {
                     return invalid(
                         name,
@@ -197,7 +197,7 @@ impl StreamTable {
         check_count("postponed jobs", jobs.len(), OFFSETS_MAX)?;
         let stream = self.live_mut(name)?;
         let takes_workers = stream.keep() == Keep::Limits;
-        let found = stream.consumer_mut((name, consumer))?;
+        let found = stream.consumer_mut(Names { stream: name, consumer })?;
         if !takes_workers || found.pull.is_some() || !found.members().is_empty() {
             return invalid(name, &format!("the times do not fit consumer {}", text(consumer)));
         }
@@ -231,13 +231,13 @@ impl StreamTable {
         let next = cursors.fold(stream.next, u64::max);
         let mut consumers = Vec::new();
         for position in positions {
-            let consumer = consumer_at(name, &position, (stream, next), step)?;
+            let consumer = consumer_at(name, &position, stream, next, step)?;
             consumers.push((position.name, consumer));
         }
         consumers.iter().for_each(|(replaced, _)| self.delete_consumer(name, replaced, step));
         let stream = self.live_mut(name)?;
         stream.consumers.extend(consumers);
-        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        step.note_stream_changed(name);
         stream.reset_filter_index(step);
         stream.skip_offsets(next);
         stream.sweep_from = Some(1);
@@ -265,8 +265,9 @@ impl StreamState {
     /// Applies [`PullLoad::Unacknowledged`].
     fn load_unacknowledged(
         &mut self,
-        (name, consumer): (&Bytes, &Bytes),
-        (offsets, cursor): (&[u64], u64),
+        Names { stream: name, consumer }: Names<'_>,
+        offsets: &[u64],
+        cursor: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         check_count("offsets", offsets.len(), OFFSETS_MAX)?;
@@ -286,14 +287,14 @@ impl StreamState {
         };
         let mut opened = Vec::new();
         for &offset in offsets.iter().filter(|offset| **offset >= from) {
-            let message = self.unacknowledged(name, (offset, by_key), step)?;
+            let message = self.unacknowledged(name, offset, by_key, step)?;
             opened.extend(message.map(|message| (offset, message)));
         }
-        let found = self.consumer_mut((name, consumer))?;
+        let found = self.consumer_mut(Names { stream: name, consumer })?;
         found.shorten_keys(step.counters.rules);
-        for (offset, message) in opened {
+        for (offset, (key, delay)) in opened {
             found.cursor = offset;
-            found.open_next(name, message, step)?;
+            found.open_next(name, key, delay, step)?;
         }
         found.cursor = from.max(cursor);
         if self.removes_settled(step) {
@@ -307,7 +308,8 @@ impl StreamState {
     fn unacknowledged(
         &self,
         name: &Bytes,
-        (offset, by_key): (u64, bool),
+        offset: u64,
+        by_key: bool,
         step: &Step<'_, '_>,
     ) -> Result<Option<(Bytes, Delay)>, Stop> {
         let found = next_message(step.scope, &*step.overlay, name, offset)?;
@@ -389,7 +391,8 @@ impl StreamState {
 fn consumer_at(
     name: &Bytes,
     position: &ConsumerPosition,
-    (stream, next): (&StreamState, u64),
+    stream: &StreamState,
+    next: u64,
     step: &Step<'_, '_>,
 ) -> Result<Consumer, Stop> {
     let ConsumerPosition { cursor, unacknowledged: open, .. } = position;
@@ -406,7 +409,7 @@ fn consumer_at(
     for &offset in open.iter().skip(usize::from(injected_bug!(RestoreSkipsOpenMessage))) {
         let mut open = Open::without_key(State::Ready);
         if offset >= stream.first {
-            let found = stream.unacknowledged(name, (offset, position.by_key), step)?;
+            let found = stream.unacknowledged(name, offset, position.by_key, step)?;
             let Some((key, delay)) = found else { continue };
             open = Open { key, ..Open::without_key(delay.start_by_any_rules(step)) };
         }

@@ -133,7 +133,7 @@ impl StreamView {
                 page(all, consumer_cost).map(ViewResponse::Consumers)
             }
             ViewQuery::Deferred { stream, consumer, from } => {
-                self.deferred((stream, consumer), *from).map(ViewResponse::Offsets)
+                self.deferred(stream, consumer, *from).map(ViewResponse::Offsets)
             }
             ViewQuery::Errors { stream, consumer, from } => {
                 let found = self.saved_jobs(stream, consumer, *from, OpenJob::saved_error);
@@ -154,10 +154,7 @@ impl StreamView {
                 self.messages(stream, *from).map(ViewResponse::Messages)
             }
         };
-        page.map_err(|stop| match stop {
-            Stop::Refused(failure) => failure,
-            Stop::Broken(error) => damaged(&error),
-        })
+        page.map_err(Stop::into_failure)
     }
 
     fn holds(&self, stream: &Bytes) -> bool {
@@ -232,7 +229,7 @@ impl StreamView {
         }))
     }
 
-    fn deferred(&self, (name, consumer): (&Bytes, &Bytes), from: u64) -> Result<Vec<u64>, Stop> {
+    fn deferred(&self, name: &Bytes, consumer: &Bytes, from: u64) -> Result<Vec<u64>, Stop> {
         let (view, scope) = (&*self.view, &self.scope);
         let found = view.get(Tree::Meta, &scope.consumer_key(name, consumer));
         let Some(found) = found.map_err(|e| scope.engine(e))? else { return Ok(Vec::new()) };

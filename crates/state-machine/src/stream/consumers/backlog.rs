@@ -19,12 +19,10 @@ use bytes::Bytes;
 
 use super::delay::{Delay, Wait};
 use crate::error::MachineError;
-use crate::knobs;
 use crate::step::Step;
 use crate::stream::records::lookup::{Lookup, Results};
+use crate::{kinds, knobs};
 
-/// Follows the stream's name in all keys of backlogs.
-const BACKLOG: u8 = 8;
 /// Takes the place of the id in the key that marks the backlog of a deleted consumer.
 const DROPPED: u64 = 0;
 
@@ -337,7 +335,7 @@ impl Backlog {
         if self.first().is_none_or(|first| offset < first) {
             return Ok(None);
         }
-        let found = read(lookup, &self.entry_key(lookup.name, Index::All, (Timestamp(0), offset)))?;
+        let found = lookup.get(&self.entry_key(lookup.name, Index::All, (Timestamp(0), offset)))?;
         let message = found.map(|bytes| Deferred::decode(offset, bytes)).transpose();
         message.map_err(|e| lookup.scope.record("deferred message", e))
     }
@@ -347,14 +345,15 @@ impl Backlog {
         if self.count() <= self.blocked {
             return Ok(false);
         }
-        Ok(read(lookup, &self.key(lookup.name, Index::Heads).tail(key))?.is_some())
+        Ok(lookup.get(&self.key(lookup.name, Index::Heads).tail(key))?.is_some())
     }
 
     /// The first blocked message of a key after `offset`.
     pub(crate) fn next_blocked(
         &self,
         lookup: Lookup<'_>,
-        (key, offset): (&[u8], u64),
+        key: &[u8],
+        offset: u64,
     ) -> Result<Option<u64>, MachineError> {
         if self.blocked == 0 {
             return Ok(None);
@@ -551,15 +550,9 @@ pub(crate) fn dropped_records<'a>(
     lookup.scan([from.to_vec(), end], Direction::Forward)
 }
 
-/// Whether a key of the tree `Messages` belongs to a backlog.
-pub(crate) fn is_backlog_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && r.u8() == Some(BACKLOG)
-}
-
 fn prefix(name: &Bytes, id: u64) -> KeyWriter {
     let key = KeyWriter::with_capacity(name.len() + 32).string(&stream_home(name));
-    key.u8(BACKLOG).u8(is_dead_letters(name).into()).u64(id)
+    key.u8(kinds::BACKLOG).u8(is_dead_letters(name).into()).u64(id)
 }
 
 fn position_of(key: &[u8]) -> Option<Position> {
@@ -570,10 +563,6 @@ fn position_of(key: &[u8]) -> Option<Position> {
 /// The number at the end of a key.
 fn last_number(key: &[u8]) -> Option<u64> {
     position_of(key).map(|(_, number)| number)
-}
-
-fn read(lookup: Lookup<'_>, key: &[u8]) -> Result<Option<Bytes>, MachineError> {
-    lookup.reads.get(lookup.scope.messages(), key).map_err(|e| lookup.scope.engine(e))
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ use crate::stream::pull::state::PullState;
 pub(in crate::stream) use self::assign::{Given, Taken};
 pub(in crate::stream) use self::deferral::order_key;
 pub(in crate::stream) use self::jobs::OpenJob;
+pub(in crate::stream) use self::sent::SentMessage;
 
 /// The backoff after the first failure; doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;
@@ -247,7 +248,9 @@ impl Consumer {
     /// Adds a worker at `place`, or changes the prefetch of an existing one. Returns its place.
     pub(crate) fn join(
         &mut self,
-        (worker, prefetch, progress): (Worker, u64, Progress),
+        worker: Worker,
+        prefetch: u64,
+        progress: Progress,
         place: u64,
     ) -> u64 {
         let place = *self.places.entry(worker).or_insert(place);

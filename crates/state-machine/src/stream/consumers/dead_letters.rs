@@ -8,7 +8,6 @@ use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use super::consumer::State;
-use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::knobs;
 use crate::metered::PAIR_BYTES;
@@ -19,12 +18,12 @@ use crate::stream::messages::clean::remove_messages;
 use crate::stream::messages::origin::{
     CONSUMER_HEADER, ERROR_HEADER, FAILURES_HEADER, REDRIVEN_HEADER, STREAM_HEADER, redriven_for,
 };
-use crate::stream::messages::publish::{AddedBySubject, Encoded, check_space};
+use crate::stream::messages::publish::{AddedBySubject, Amount, Encoded, check_space};
 use crate::stream::pull::state::PullState;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::state::StreamState;
-use crate::stream::table::{StreamTable, full, late, text};
+use crate::stream::table::{StreamTable, full, text};
 use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
 
 impl StreamTable {
@@ -32,7 +31,8 @@ impl StreamTable {
     pub(crate) fn redrive(
         &mut self,
         name: &Bytes,
-        (before, limit): (u64, u64),
+        before: u64,
+        limit: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<Vec<Appended>, Stop> {
         let (stream, dead) = (self.live(name)?, dead_letters_of(name));
@@ -48,7 +48,7 @@ impl StreamTable {
             let record =
                 Encoded::new(&message, stream.next_stamp(step), step.clock, stream.allows_ttl());
             (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
-            let more = (records.len() as u64 + 1, bytes);
+            let more = Amount { messages: records.len() as u64 + 1, bytes };
             let fits = check_unused(Lookup::of(&dead, step), letters, offset)
                 .and_then(|()| check_space(name, stream, more))
                 .and_then(|()| added.add(stream, &message.subject, Lookup::of(name, step)))
@@ -84,7 +84,7 @@ impl StreamTable {
         let message = redriven(letter, step);
         let record =
             Encoded::new(&message, stream.next_stamp(step), step.clock, stream.allows_ttl());
-        let more = (1, record.bytes.len() as u64);
+        let more = Amount { messages: 1, bytes: record.bytes.len() as u64 };
         check_space(name, stream, more)?;
         AddedBySubject::default().add(stream, &message.subject, Lookup::of(name, step))?;
         Evicted::default().make_room(name, stream, more, step)?;
@@ -119,7 +119,7 @@ impl StreamTable {
                     self.has_more_spent = true;
                     return Ok(());
                 }
-                let mut letter = dead_letter(&name, &consumer, (offset, failures), step)?;
+                let mut letter = dead_letter(&name, &consumer, offset, failures, step)?;
                 if let Some(error) = self.streams[&name].consumers[&consumer].errors.get(&offset) {
                     letter.headers.push((ERROR_HEADER.into(), error.clone().into()));
                 }
@@ -127,7 +127,8 @@ impl StreamTable {
                 count += 1;
                 bytes += letter.bytes.len();
                 if !injected_bug!(DeadLetterDropped) {
-                    self.append(&dead, letter, step).map_err(|stop| late(step.scope, stop))?;
+                    self.append(&dead, letter, step)
+                        .map_err(|stop| stop.after_check(step.scope))?;
                 }
                 if let Ok(stream) = self.live_mut(&name)
                     && let Some(found) = stream.consumers.get_mut(&consumer)
@@ -140,9 +141,7 @@ impl StreamTable {
                 }
                 self.removable.insert(name.clone());
                 match is_pull {
-                    true => step
-                        .effects
-                        .push(Effect::Stream(StreamEffect::Changed { stream: name.clone() })),
+                    true => step.note_stream_changed(&name),
                     false => self.deliver(&name, &consumer, step)?,
                 }
                 self.deliver_all(&dead, step)?;
@@ -257,7 +256,7 @@ impl Evicted {
         &mut self,
         name: &Bytes,
         stream: &StreamState,
-        (more, bytes): (u64, u64),
+        Amount { messages: more, bytes }: Amount,
         step: &Step<'_, '_>,
     ) -> Result<(), Stop> {
         let (options, floor) = (stream.options, stream.floor().unwrap_or(stream.first));
@@ -287,7 +286,8 @@ impl Evicted {
 fn dead_letter(
     stream: &Bytes,
     consumer: &Bytes,
-    (offset, failures): (u64, u64),
+    offset: u64,
+    failures: u64,
     step: &Step<'_, '_>,
 ) -> Result<NewMessage, MachineError> {
     let stored = read_message(step.scope, &*step.overlay, stream, offset)?;

@@ -56,7 +56,7 @@ impl StreamTable {
             // A restore can no longer tell which messages this consumer had settled.
             stream.count_edit();
         }
-        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        step.note_stream_changed(name);
         self.gone.extend(step.scope.open_keys(name, consumer, &gone));
         let places = gone.members().keys().chain(&gone.changed_members);
         self.gone.extend(places.map(|place| step.scope.worker_key(name, consumer, *place)));
@@ -119,7 +119,7 @@ impl StreamTable {
             new.owner.clone_from(&step.creator);
             stream.consumers.insert(consumer.clone(), new);
             stream.reset_filter_index(step);
-            step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+            step.note_stream_changed(&name);
             self.removable.insert(name.clone());
         }
         let place = step.counters.next_serial();
@@ -131,7 +131,7 @@ impl StreamTable {
         let mut progress =
             if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
         progress.silence.may_lapse = join.reports && join.may_lapse;
-        found.join((worker, prefetch, progress), place);
+        found.join(worker, prefetch, progress, place);
         if has_old_retry {
             self.removable.insert(name.clone());
         }
@@ -199,7 +199,8 @@ impl StreamTable {
 
     pub(crate) fn leave(
         &mut self,
-        (stream, consumer): (&Bytes, &Bytes),
+        stream: &Bytes,
+        consumer: &Bytes,
         worker: Worker,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
@@ -397,7 +398,7 @@ impl StreamTable {
         let Some(stream) = self.streams.get(name) else { return Ok(()) };
         let consumers = stream.consumers.iter().filter(|(_, found)| found.pull.is_none());
         let consumers: Vec<Bytes> = consumers.map(|(consumer, _)| consumer.clone()).collect();
-        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        step.note_stream_changed(name);
         consumers.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
 
@@ -478,7 +479,7 @@ impl StreamTable {
             }
             limits.allowance(found.held_count())
         });
-        let given = found.deliver((name, end), (&mut self.passed, allowance), step, take)?;
+        let given = found.deliver(name, end, &mut self.passed, allowance, step, take)?;
         let has_rate = limits.as_ref().is_some_and(|limits| limits.rate.is_some());
         if let Some(limits) = limits.filter(|_| has_rate) {
             let started = given.iter().filter(|it| it.is_started).count() as u64;

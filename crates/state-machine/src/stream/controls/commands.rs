@@ -20,7 +20,8 @@ use crate::stream::{CONSUMERS_MAX, PULL_CONSUMERS_MAX};
 impl StreamTable {
     pub(crate) fn control(
         &mut self,
-        (stream, name): (&Bytes, &Bytes),
+        stream: &Bytes,
+        name: &Bytes,
         op: ControlOp,
         step: &mut Step<'_, '_>,
     ) -> Result<StreamReply, Stop> {
@@ -104,8 +105,7 @@ impl StreamTable {
                 // This ends the scans that wait, and refuses claims from earlier ones.
                 pull.version = step.counters.next_serial();
                 stream.note_active(&id.name, Now::of(step));
-                let stream = id.stream.clone();
-                step.effects.push(Effect::Stream(StreamEffect::Changed { stream }));
+                step.note_stream_changed(&id.stream);
                 self.note_age(&id.stream);
             }
             Some(_) => {}

@@ -16,21 +16,18 @@ use crate::metered::Meter;
 use crate::step::Step;
 use crate::stop::Stop;
 use crate::stream::PUBLISH_BYTES_MAX;
-use crate::stream::messages::publish::{Encoded, check_messages, check_space};
+use crate::stream::messages::publish::{Amount, Encoded, check_messages, check_space};
 use crate::stream::pull::commands::check_count;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::StreamTable;
 
 /// The number and the bytes of the messages that the rollups of one publish remove.
-const ROLLED_UP_MAX: Amount = (10_000, 64 << 20);
+const ROLLED_UP_MAX: Amount = Amount { messages: 10_000, bytes: 64 << 20 };
 
 /// Each message of a publish may search, so only the stream's last message is read before the index.
 const CONDITION_SEARCH: SearchLimits =
     SearchLimits { messages: 0, subjects: CONDITION_SUBJECTS_MAX };
-
-/// A number of messages, and their bytes.
-type Amount = (u64, u64);
 
 impl StreamTable {
     pub(crate) fn publish_each(
@@ -59,13 +56,13 @@ impl StreamTable {
             }
             let record = Encoded::published(message, stream, step);
             let bytes = record.bytes.len() as u64;
-            if let Some(cause) = stream.rejection(name, one, (bytes, rollups_left), step)? {
+            if let Some(cause) = stream.rejection(name, one, bytes, rollups_left, step)? {
                 // A stream without extras fails the whole command, as it does other publishes.
                 if matches!(cause, Rejected::Messages | Rejected::Bytes)
                     && stream.extended.is_none()
                     && stream.next == next
                 {
-                    check_space(name, stream, (1, bytes))?;
+                    check_space(name, stream, Amount { messages: 1, bytes })?;
                 }
                 results.push(Err(cause));
                 continue;
@@ -77,10 +74,11 @@ impl StreamTable {
                     || Lookup::of(name, step).has_message(offset)?)
             {
                 let stream = self.live_mut(name)?;
-                let before = (stream.count(), stream.bytes);
+                let before = Amount { messages: stream.count(), bytes: stream.bytes };
                 stream.roll_up(name, one, offset, step)?;
-                rollups_left.0 = rollups_left.0.saturating_sub(before.0 - stream.count());
-                rollups_left.1 = rollups_left.1.saturating_sub(before.1 - stream.bytes);
+                let Amount { messages, bytes } = &mut rollups_left;
+                *messages = messages.saturating_sub(before.messages - stream.count());
+                *bytes = bytes.saturating_sub(before.bytes - stream.bytes);
             }
             results.push(Ok(Appended { offset, duplicate: false }));
         }
@@ -99,7 +97,8 @@ impl StreamState {
         &self,
         name: &Bytes,
         one: &Conditional,
-        (bytes, rollups_left): (u64, Amount),
+        bytes: u64,
+        rollups_left: Amount,
         step: &Step<'_, '_>,
     ) -> Result<Option<Rejected>, MachineError> {
         if self.extras().is_some_and(|extras| extras.is_sealed) {
@@ -144,10 +143,10 @@ impl StreamState {
         } else {
             let frees_subject = one.rollup != Rollup::None
                 && step.counters.rules.has(Feature::RollupsOfFullSubjects);
-            let lack = self.lack_of_space(lookup, (summary, frees_subject), bytes)?;
+            let lack = self.lack_of_space(lookup, summary, frees_subject, bytes)?;
             let needs_no_space = lack.is_some()
                 && step.counters.rules.has(Feature::UnwantedMessagesWithoutEffect)
-                && self.drops_at_once(name, (&one.message.subject, self.next), step)?;
+                && self.drops_at_once(name, &one.message.subject, self.next, step)?;
             return Ok(lack.filter(|_| !needs_no_space));
         }))
     }
@@ -192,7 +191,7 @@ impl StreamState {
         lookup: Lookup<'_>,
         one: &Conditional,
         summary: Option<Summary>,
-        (count, mut bytes): Amount,
+        Amount { messages: count, mut bytes }: Amount,
     ) -> Result<bool, MachineError> {
         match (one.rollup, summary) {
             (Rollup::All, _) => return Ok(self.count() <= count && self.bytes <= bytes),
@@ -214,7 +213,8 @@ impl StreamState {
     fn lack_of_space(
         &self,
         lookup: Lookup<'_>,
-        (summary, frees_subject): (Option<Summary>, bool),
+        summary: Option<Summary>,
+        frees_subject: bool,
         bytes: u64,
     ) -> Result<Option<Rejected>, MachineError> {
         let (max, extras) = (self.options, self.extras());

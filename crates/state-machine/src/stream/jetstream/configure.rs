@@ -62,7 +62,8 @@ impl StreamTable {
     pub(crate) fn create_extended(
         &mut self,
         name: &Bytes,
-        (options, extras): (StreamOptions, Extras),
+        options: StreamOptions,
+        extras: Extras,
         first: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
@@ -89,13 +90,14 @@ impl StreamTable {
     pub(crate) fn allow_ttl(&mut self, name: &Bytes, rules: FormatRules) -> Result<(), Stop> {
         let stream = self.live(name)?;
         let extras = Extras { allows_ttl: true, ..stream.check_extended(name)?.clone() };
-        self.reconfigure(name, (stream.options, extras), rules)
+        self.reconfigure(name, stream.options, extras, rules)
     }
 
     pub(crate) fn reconfigure(
         &mut self,
         name: &Bytes,
-        (options, mut extras): (StreamOptions, Extras),
+        options: StreamOptions,
+        mut extras: Extras,
         rules: FormatRules,
     ) -> Result<(), Stop> {
         check_extras(options, &extras)?;

@@ -14,12 +14,12 @@ use super::subjects::Found;
 use super::ttl;
 use crate::error::MachineError;
 use crate::step::Step;
-use crate::stream::messages::publish::{Encoded, check_space};
+use crate::stream::messages::publish::{Amount, Encoded, check_space};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::decode;
 use crate::stream::state::{Restore, StreamState};
-use crate::stream::table::{StreamTable, late};
+use crate::stream::table::StreamTable;
 
 /// The header that makes a message a marker.
 const REASON_HEADER: &str = "Nats-Marker-Reason";
@@ -67,7 +67,7 @@ impl StreamTable {
         {
             *budget -= 1;
             if let Some(marker) = stream.expire(name, found, step)? {
-                self.append(name, marker, step).map_err(|stop| late(step.scope, stop))?;
+                self.append(name, marker, step).map_err(|stop| stop.after_check(step.scope))?;
             }
         }
         self.handled = handled;
@@ -163,7 +163,7 @@ impl StreamState {
         let marker = NewMessage { subject: message.subject, headers, ..NewMessage::default() };
         let marker = Encoded::new(&marker, self.next_stamp(step), step.clock, self.allows_ttl());
         // In a stream that refuses messages when it is full, a marker must not displace one.
-        let fits = check_space(name, self, (1, marker.bytes.len() as u64)).is_ok();
-        Ok(fits.then_some(marker))
+        let added = Amount { messages: 1, bytes: marker.bytes.len() as u64 };
+        Ok(check_space(name, self, added).is_ok().then_some(marker))
     }
 }

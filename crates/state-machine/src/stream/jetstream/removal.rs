@@ -36,8 +36,8 @@ impl StreamState {
         step.overlay.delete(step.scope.messages(), record::message_key(name, offset));
         step.effects.push(MessageEdit::Removed.of(name, offset));
         self.unindex_name(name, offset, step)?;
-        self.unindex(name, (&subject, offset), step)?;
-        if let Some((_, key)) = self.expiry_entry(name, (offset, &stored), step)? {
+        self.unindex(name, &subject, offset, step)?;
+        if let Some((_, key)) = self.expiry_entry(name, offset, &stored, step)? {
             step.overlay.delete(step.scope.messages(), key);
         }
         self.bytes = self.bytes.saturating_sub(stored.len() as u64);
@@ -69,7 +69,8 @@ impl StreamState {
     pub(crate) fn expiry_entry(
         &self,
         name: &Bytes,
-        (offset, stored): (u64, &Bytes),
+        offset: u64,
+        stored: &Bytes,
         step: &Step<'_, '_>,
     ) -> Result<Option<(Timestamp, Vec<u8>)>, MachineError> {
         if !self.allows_ttl() {
@@ -82,11 +83,12 @@ impl StreamState {
     pub(crate) fn unindex(
         &mut self,
         name: &Bytes,
-        message: (&[u8], u64),
+        subject: &[u8],
+        offset: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         if let Some(extended) = &mut self.extended
-            && subjects::remove(name, message, step)?.is_none()
+            && subjects::remove(name, subject, offset, step)?.is_none()
         {
             extended.subjects = extended.subjects.saturating_sub(1);
         }
@@ -101,8 +103,8 @@ impl StreamState {
         message: Found,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let is_unwanted = self.drops_at_once(name, (&message.subject, message.offset), step)?;
-        let expiry = self.expiry_entry(name, (message.offset, &message.stored), step)?;
+        let is_unwanted = self.drops_at_once(name, &message.subject, message.offset, step)?;
+        let expiry = self.expiry_entry(name, message.offset, &message.stored, step)?;
         let stamp = self.newest.unwrap_or_default();
         let Some(extended) = &mut self.extended else { return Ok(()) };
         extended.next_to_age.get_or_insert((stamp, message.offset));
@@ -112,7 +114,7 @@ impl StreamState {
             extended.next_to_expire =
                 Some(extended.next_to_expire.map_or(entry, |it| it.min(entry)));
         }
-        let summary = subjects::add(name, (&message.subject, message.offset), step)?;
+        let summary = subjects::add(name, &message.subject, message.offset, step)?;
         extended.subjects += u64::from(summary.count == 1);
         let follows_consumers = extended.extras.keep != Keep::Limits;
         if follows_consumers && extended.restore == Restore::Loading {
@@ -146,17 +148,19 @@ impl StreamState {
     pub(super) fn drops_at_once(
         &self,
         name: &Bytes,
-        message: (&Bytes, u64),
+        subject: &Bytes,
+        offset: u64,
         step: &Step<'_, '_>,
     ) -> Result<bool, MachineError> {
-        Ok(self.keep() == Keep::WhileWanted && self.is_unwanted(name, message, step)?)
+        Ok(self.keep() == Keep::WhileWanted && self.is_unwanted(name, subject, offset, step)?)
     }
 
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
     fn is_unwanted(
         &self,
         name: &Bytes,
-        (subject, offset): (&Bytes, u64),
+        subject: &Bytes,
+        offset: u64,
         step: &Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         if self.keeps_all(step) {
@@ -191,7 +195,7 @@ impl StreamState {
             return self.remove_if_settled(name, offset, step);
         }
         let message = Lookup::of(name, step).message(offset)?;
-        if self.is_unwanted(name, (&message.subject, offset), step)? {
+        if self.is_unwanted(name, &message.subject, offset, step)? {
             self.remove(name, message, step)
         } else {
             Ok(())
@@ -262,7 +266,7 @@ impl StreamTable {
             stream.sweep_from = found.as_ref().map(|found| found.offset + 1);
             *budget -= 1;
             if let Some(found) = found
-                && (stream.is_unwanted(name, (&found.subject, found.offset), step)?
+                && (stream.is_unwanted(name, &found.subject, found.offset, step)?
                     || stream.is_surplus(lookup, &found)?)
             {
                 stream.remove(name, found, step)?;

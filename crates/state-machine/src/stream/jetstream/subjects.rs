@@ -7,20 +7,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::ordkey::{KeyReader, KeyWriter};
+use atoll_base::ordkey::KeyWriter;
 use atoll_storage::Direction;
 use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use crate::error::MachineError;
+use crate::kinds;
 use crate::step::Step;
 use crate::stream::records::lookup::{Lookup, Results};
 use crate::stream::records::record;
 use crate::stream::records::stored::read_message;
-
-// 0 and 1 are messages and dead letters, 2 is the index of expiring keys.
-const SUMMARY: u8 = 3;
-const ENTRY: u8 = 4;
 
 /// The number of a subject's messages, at least 1, and their first and last offsets.
 #[derive(Clone, Copy, Debug)]
@@ -55,17 +52,11 @@ fn key_of(stream: &[u8], kind: u8, subject: &[u8]) -> KeyWriter {
 }
 
 fn summary_key(stream: &[u8], subject: &[u8]) -> Vec<u8> {
-    key_of(stream, SUMMARY, subject).tail(subject)
+    key_of(stream, kinds::SUBJECT_SUMMARY, subject).tail(subject)
 }
 
 fn entry_key(stream: &[u8], subject: &[u8], offset: u64) -> Vec<u8> {
-    key_of(stream, ENTRY, subject).string(subject).u64(offset).finish()
-}
-
-/// Whether a key of the tree `Messages` belongs to an index by subject.
-pub(crate) fn is_index_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && matches!(r.u8(), Some(SUMMARY | ENTRY))
+    key_of(stream, kinds::SUBJECT_ENTRY, subject).string(subject).u64(offset).finish()
 }
 
 /// The part of a filter before its first wildcard: all of it if it names one subject.
@@ -82,7 +73,8 @@ pub(crate) fn is_literal(filter: &[u8]) -> bool {
 /// Indexes the stream's last message. Returns the new summary of its subject.
 pub(crate) fn add(
     name: &Bytes,
-    (subject, offset): (&[u8], u64),
+    subject: &[u8],
+    offset: u64,
     step: &mut Step<'_, '_>,
 ) -> Result<Summary, MachineError> {
     let summary = Summary::with(Lookup::of(name, step).summary(subject)?, offset);
@@ -94,7 +86,8 @@ pub(crate) fn add(
 /// Takes a message out of the index. Returns the summary of its subject, if that has others.
 pub(crate) fn remove(
     name: &Bytes,
-    (subject, offset): (&[u8], u64),
+    subject: &[u8],
+    offset: u64,
     step: &mut Step<'_, '_>,
 ) -> Result<Option<Summary>, MachineError> {
     let lookup = Lookup::of(name, step);
@@ -170,8 +163,7 @@ impl<'a> Lookup<'a> {
     }
 
     pub(crate) fn has_message(self, offset: u64) -> Result<bool, MachineError> {
-        let found = self.reads.get(self.scope.messages(), &record::message_key(self.name, offset));
-        Ok(found.map_err(|e| self.scope.engine(e))?.is_some())
+        Ok(self.get(&record::message_key(self.name, offset))?.is_some())
     }
 
     /// The messages in a range of offsets.
@@ -202,8 +194,7 @@ impl<'a> Lookup<'a> {
     }
 
     pub(crate) fn summary(self, subject: &[u8]) -> Result<Option<Summary>, MachineError> {
-        let found = self.reads.get(self.scope.messages(), &summary_key(self.name, subject));
-        let found = found.map_err(|e| self.scope.engine(e))?;
+        let found = self.get(&summary_key(self.name, subject))?;
         found.map(Summary::decode).transpose().map_err(|e| self.scope.record("subject", e))
     }
 

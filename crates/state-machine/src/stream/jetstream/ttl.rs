@@ -10,11 +10,9 @@ use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use crate::error::MachineError;
+use crate::kinds;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::decode_message;
-
-/// Follows the stream's name in the keys of the index.
-const EXPIRY: u8 = 9;
 
 /// The key of a stored message in the index; `None` if it has no time to live in seconds, or if
 /// it is lost. The entry of a lost message outlives it.
@@ -44,8 +42,7 @@ pub(crate) fn is_over(
     let entry =
         entry_of(lookup.name, offset, stored).map_err(|e| lookup.scope.record("message", e))?;
     let Some((_, key)) = entry.filter(|(at, _)| *at <= now) else { return Ok(false) };
-    let found = lookup.reads.get(lookup.scope.messages(), &key);
-    Ok(found.map_err(|e| lookup.scope.engine(e))?.is_some())
+    Ok(lookup.get(&key)?.is_some())
 }
 
 /// The first entry from a time and an offset on.
@@ -61,14 +58,13 @@ pub(crate) fn first_from(
     }))
 }
 
-/// Whether a key of the tree `Messages` belongs to such an index.
-pub(crate) fn is_entry_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && r.u8() == Some(EXPIRY)
-}
-
 fn entry_key(name: &[u8], (at, offset): (Timestamp, u64)) -> Vec<u8> {
-    KeyWriter::with_capacity(name.len() + 20).string(name).u8(EXPIRY).u64(at.0).u64(offset).finish()
+    KeyWriter::with_capacity(name.len() + 20)
+        .string(name)
+        .u8(kinds::EXPIRING_MESSAGE)
+        .u64(at.0)
+        .u64(offset)
+        .finish()
 }
 
 #[cfg(test)]

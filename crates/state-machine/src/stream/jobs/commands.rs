@@ -253,8 +253,7 @@ impl StreamState {
         if !self.consumers.is_empty() && self.is_settled_by_all(lookup, offset)? {
             return Ok(None);
         }
-        let stored = lookup.reads.get(step.scope.messages(), &record::message_key(name, offset));
-        let stored = stored.map_err(|e| step.scope.engine(e))?;
+        let stored = lookup.get(&record::message_key(name, offset))?;
         Ok(stored.inspect(|it| step.charge(it.len() as u64)))
     }
 

@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::ordkey::{KeyReader, KeyWriter};
+use atoll_base::ordkey::KeyWriter;
 use atoll_storage::Direction;
 use atoll_storage::engine::{Pair, is_placeholder};
 use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::Scope;
+use crate::kinds;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Reads;
 use crate::step::Step;
@@ -24,15 +25,6 @@ use crate::stream::records::record::offset_of;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, text};
-
-const BY_NAME: u8 = 19;
-const BY_OFFSET: u8 = 20;
-
-/// Whether a key of the tree `Messages` belongs to an index of names.
-pub(crate) fn is_name_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && matches!(r.u8(), Some(BY_NAME | BY_OFFSET))
-}
 
 impl StreamState {
     /// Gives a name to the message that was just appended.
@@ -67,7 +59,7 @@ impl StreamState {
         }
         step.charge(PAIR_BYTES);
         let (lookup, key) = (Lookup::of(stream, step), offset_key(stream, offset));
-        let Some(name) = lookup.name_record(&key)? else { return Ok(()) };
+        let Some(name) = lookup.get(&key)? else { return Ok(()) };
         let mut offsets = lookup.offsets_named(&name)?;
         offsets.retain(|it| *it != offset);
         let rest = (!offsets.is_empty()).then(|| encode_offsets(&offsets));
@@ -81,12 +73,8 @@ impl StreamState {
 impl Lookup<'_> {
     /// The offsets of the stored jobs with this name, ascending.
     pub(super) fn offsets_named(self, name: &[u8]) -> Result<Vec<u64>, MachineError> {
-        let found = self.name_record(&name_key(self.name, name))?.map(decode_offsets).transpose();
+        let found = self.get(&name_key(self.name, name))?.map(decode_offsets).transpose();
         Ok(found.map_err(|e| self.scope.record("name of a job", e))?.unwrap_or_default())
-    }
-
-    fn name_record(self, key: &[u8]) -> Result<Option<Bytes>, MachineError> {
-        self.reads.get(self.scope.messages(), key).map_err(|e| self.scope.engine(e))
     }
 
     /// The offsets of all named jobs, by name. Fails unless each is a message with that name.
@@ -147,11 +135,18 @@ fn stored_bytes(stream: &[u8], name: &[u8]) -> u64 {
 }
 
 fn name_key(stream: &[u8], name: &[u8]) -> Vec<u8> {
-    KeyWriter::with_capacity(stream.len() + name.len() + 4).string(stream).u8(BY_NAME).tail(name)
+    KeyWriter::with_capacity(stream.len() + name.len() + 4)
+        .string(stream)
+        .u8(kinds::JOBS_BY_NAME)
+        .tail(name)
 }
 
 fn offset_key(stream: &[u8], offset: u64) -> Vec<u8> {
-    KeyWriter::with_capacity(stream.len() + 12).string(stream).u8(BY_OFFSET).u64(offset).finish()
+    KeyWriter::with_capacity(stream.len() + 12)
+        .string(stream)
+        .u8(kinds::JOB_NAME)
+        .u64(offset)
+        .finish()
 }
 
 fn encode_offsets(offsets: &[u64]) -> Vec<u8> {

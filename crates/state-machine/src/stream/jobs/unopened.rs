@@ -104,7 +104,8 @@ impl StateMachine {
     pub fn update_unopened_index(
         &self,
         engine: &dyn Engine,
-        (name, index): (&Bytes, &mut UnopenedIndex),
+        name: &Bytes,
+        index: &mut UnopenedIndex,
         now: Now,
         bytes_max: u64,
         visited: &mut u64,

@@ -9,7 +9,6 @@ use atoll_base::{Feature, Timestamp};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::knobs;
@@ -272,7 +271,7 @@ impl StreamTable {
             if let Some(pull) = found.pull.as_mut().filter(|_| advanced > 0) {
                 pull.note_waits(step.expiry_time, true);
                 self.changed.insert(name.clone());
-                step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+                step.note_stream_changed(name);
             }
             *deferred_budget -= advanced;
             let may_defer = rules.has(Feature::DeferredPullMessages)
@@ -314,7 +313,7 @@ impl StreamTable {
             }
         }
         if wakes_scans {
-            step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+            step.note_stream_changed(name);
         }
         behind.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
@@ -353,7 +352,7 @@ pub(crate) fn remove_messages(
         removed.push(key);
         if stream.extended.is_some() {
             let subject = Lookup::of(name, step).subject(first, &value)?;
-            let expiry = stream.expiry_entry(name, (first, &value), step)?;
+            let expiry = stream.expiry_entry(name, first, &value, step)?;
             removed_entries.extend(expiry.map(|(_, key)| Bytes::from(key)));
             indexed.push((subject.to_vec(), first));
         }
@@ -369,5 +368,5 @@ pub(crate) fn remove_messages(
     for key in removed.into_iter().chain(removed_entries) {
         step.overlay.delete(scope.messages(), key);
     }
-    indexed.iter().try_for_each(|(subject, offset)| stream.unindex(name, (subject, *offset), step))
+    indexed.iter().try_for_each(|(subject, offset)| stream.unindex(name, subject, *offset, step))
 }

@@ -35,6 +35,13 @@ pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,
 }
 
+/// A number of messages, and their encoded bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct Amount {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+}
+
 /// A publish that was checked.
 #[derive(Default)]
 pub(crate) struct Prepared {
@@ -203,7 +210,8 @@ impl StreamTable {
         }
         if grows {
             let bytes = all.records.iter().map(|record| record.bytes.len() as u64).sum();
-            check_space_without(&all.replaced, name, stream, (all.records.len() as u64, bytes))?;
+            let added = Amount { messages: all.records.len() as u64, bytes };
+            check_space_without(&all.replaced, name, stream, added)?;
         }
         if stream.extended.is_some() {
             let fresh = messages.iter().zip(&all.appended).filter(|(_, it)| !it.duplicate);
@@ -324,11 +332,7 @@ pub(crate) fn check_messages<'m>(
 
 /// Refuses messages that don't fit into a stream that keeps its old ones, or that alone exceed the
 /// size limit. A sealed stream has no space.
-pub(crate) fn check_space(
-    name: &Bytes,
-    stream: &StreamState,
-    added: (u64, u64),
-) -> Result<(), Stop> {
+pub(crate) fn check_space(name: &Bytes, stream: &StreamState, added: Amount) -> Result<(), Stop> {
     check_space_without(&[], name, stream, added)
 }
 
@@ -336,7 +340,7 @@ fn check_space_without(
     replaced: &[WaitingJob],
     name: &Bytes,
     stream: &StreamState,
-    (more, bytes): (u64, u64),
+    Amount { messages: more, bytes }: Amount,
 ) -> Result<(), Stop> {
     if more > 0 && stream.extras().is_some_and(|extras| extras.is_sealed) {
         return refuse(Code::PreconditionFailed, format!("stream {} is sealed", text(name)));

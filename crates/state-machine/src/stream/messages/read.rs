@@ -19,6 +19,20 @@ use crate::stream::records::record;
 use crate::stream::records::stored::{decode, decode_intact, offset_since, read_message};
 use crate::stream::table::not_joined;
 
+/// Where a page of messages ends.
+#[derive(Clone, Copy, Debug)]
+pub struct PageSize {
+    /// It has at most this many.
+    pub messages: u64,
+    /// They have at most this many bytes, unless the first one alone is larger.
+    pub bytes: u64,
+}
+
+impl PageSize {
+    /// A page with all messages.
+    pub const UNLIMITED: Self = Self { messages: u64::MAX, bytes: u64::MAX };
+}
+
 impl StateMachine {
     /// Returns the state of a stream and its consumers, without the offsets of deferred messages.
     /// It reads no message, so all that a consumer has not reached count as waiting.
@@ -128,17 +142,18 @@ impl StateMachine {
         self.streams.usage.all.bytes + controls.sum::<u64>()
     }
 
-    /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about
-    /// `bytes_max` bytes, but at least one if any exists. `birth` comes from an earlier page.
+    /// Reads messages from offset `from`, or from the first retained one. `birth` comes from an earlier
+    /// page.
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist or was recreated; `Damaged` when the engine fails.
     pub fn messages(
         &self,
         engine: &dyn Engine,
-        (name, birth): (&Bytes, Option<u64>),
+        name: &Bytes,
+        birth: Option<u64>,
         from: u64,
-        (limit, bytes_max): (u64, u64),
+        size: PageSize,
     ) -> Result<MessagePage, Failure> {
         let stream = self.streams.live(name)?;
         if birth.is_some_and(|birth| birth != stream.birth) {
@@ -153,7 +168,7 @@ impl StateMachine {
             messages: Vec::new(),
         };
         let from = from.max(stream.first);
-        if from >= stream.next || limit == 0 {
+        if from >= stream.next || size.messages == 0 {
             return Ok(page);
         }
         let (view, span) = (engine.view(), Scope::messages_from(name, from));
@@ -168,11 +183,11 @@ impl StateMachine {
             let offset = record::offset_of(&key).unwrap_or_default();
             let message = self.decode(offset, value)?;
             bytes += message.cost();
-            if bytes > bytes_max && !page.messages.is_empty() {
+            if bytes > size.bytes && !page.messages.is_empty() {
                 break;
             }
             page.messages.push(message);
-            if page.messages.len() as u64 >= limit {
+            if page.messages.len() as u64 >= size.messages {
                 break;
             }
         }
@@ -246,9 +261,11 @@ impl StateMachine {
     pub fn deliveries(
         &self,
         engine: &dyn Engine,
-        (name, consumer): (&Bytes, &Bytes),
+        name: &Bytes,
+        consumer: &Bytes,
         worker: Worker,
-        (after, bytes_max): (Token, u64),
+        after: Token,
+        bytes_max: u64,
     ) -> Result<Vec<Delivery>, Failure> {
         let stream = self.streams.live(name)?;
         let found = stream.consumers.get(consumer);

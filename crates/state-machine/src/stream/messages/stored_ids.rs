@@ -8,17 +8,16 @@ use std::ops::Bound;
 
 use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::ordkey::{KeyReader, KeyWriter};
+use atoll_base::ordkey::KeyWriter;
 use atoll_storage::engine::{Pair, hash_128};
 use bytes::Bytes;
 
 use crate::error::MachineError;
+use crate::kinds;
 use crate::step::Step;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record::{decode_message_id, encode_message_id, offset_of};
 
-const INDEX: u8 = 5;
-const QUEUE: u8 = 6;
 /// A longer id is indexed by this much of it and a hash of all of it.
 const ID_BYTES_MAX: usize = 48;
 
@@ -33,7 +32,7 @@ pub(crate) fn stored_bytes(id: &[u8]) -> u64 {
 fn index_key(stream: &[u8], id: &[u8]) -> Vec<u8> {
     let mut key = KeyWriter::with_capacity(stream.len() + 72)
         .string(stream)
-        .u8(INDEX)
+        .u8(kinds::ID_INDEX)
         .tail(&id[..id.len().min(ID_BYTES_MAX)]);
     if id.len() > ID_BYTES_MAX {
         key.extend(hash_128(id).to_be_bytes());
@@ -42,7 +41,11 @@ fn index_key(stream: &[u8], id: &[u8]) -> Vec<u8> {
 }
 
 fn queue_key(stream: &[u8], offset: u64) -> Vec<u8> {
-    KeyWriter::with_capacity(stream.len() + 12).string(stream).u8(QUEUE).u64(offset).finish()
+    KeyWriter::with_capacity(stream.len() + 12)
+        .string(stream)
+        .u8(kinds::ID_QUEUE)
+        .u64(offset)
+        .finish()
 }
 
 fn encode_published((offset, at): Published) -> Vec<u8> {
@@ -55,12 +58,6 @@ fn decode_published(bytes: Bytes) -> Result<Published, DecodeError> {
     let mut r = Reader::new(bytes);
     let published = (r.varint("offset of an id")?, Timestamp(r.varint("stamp of an id")?));
     r.finish("id").map(|()| published)
-}
-
-/// Whether a key of the tree `Messages` belongs to an id.
-pub(crate) fn is_id_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && matches!(r.u8(), Some(INDEX | QUEUE))
 }
 
 pub(crate) fn put(name: &Bytes, id: &[u8], (offset, at): Published, step: &mut Step<'_, '_>) {
@@ -96,8 +93,7 @@ pub(crate) fn delete_while(
 impl<'a> Lookup<'a> {
     /// The last message with this id, which may have expired.
     pub(crate) fn published_with(self, id: &[u8]) -> Result<Option<Published>, MachineError> {
-        let found = self.reads.get(self.scope.messages(), &index_key(self.name, id));
-        let found = found.map_err(|e| self.scope.engine(e))?;
+        let found = self.get(&index_key(self.name, id))?;
         found.map(decode_published).transpose().map_err(|e| self.scope.record("id", e))
     }
 

@@ -26,12 +26,11 @@ use bytes::Bytes;
 use super::state::{PullState, REPORTED};
 use crate::counters::FormatRules;
 use crate::doubts::LEADER_SKEW_MS;
-use crate::effect::{Effect, StreamEffect};
 use crate::metered::Meter;
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::step::Step;
 use crate::stop::{Stop, check_size, refuse};
-use crate::stream::consumers::consumer::{Consumer, Open};
+use crate::stream::consumers::consumer::{Consumer, Open, SentMessage};
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::jetstream::search::{check_filters, last_search};
 use crate::stream::records::lookup::Lookup;
@@ -63,13 +62,13 @@ impl StreamTable {
         let reply = match op {
             PullOp::Configure { options, extras, creates } => {
                 match creates {
-                    true => self.create_extended(name, (options, extras), 1, step)?,
-                    false => self.reconfigure(name, (options, extras), step.counters.rules)?,
+                    true => self.create_extended(name, options, extras, 1, step)?,
+                    false => self.reconfigure(name, options, extras, step.counters.rules)?,
                 }
                 return Ok(PullReply::Done);
             }
             PullOp::CreateAt { options, extras, first } => {
-                self.create_extended(name, (options, extras), first, step)?;
+                self.create_extended(name, options, extras, first, step)?;
                 return Ok(PullReply::Done);
             }
             PullOp::AllowTtl => {
@@ -80,7 +79,8 @@ impl StreamTable {
                 return self.remove_range(name, from..before, filter.as_slice(), step);
             }
             PullOp::PutConsumer { name: consumer, options, start, replaces } => {
-                let (stream, names) = (self.live_mut(name)?, (name, &consumer));
+                let names = Names { stream: name, consumer: &consumer };
+                let stream = self.live_mut(name)?;
                 match replaces {
                     None => stream.create_consumer(names, options, start, step)?,
                     Some(version) => stream.update_consumer(names, options, version, step)?,
@@ -89,8 +89,8 @@ impl StreamTable {
                 PullReply::Done
             }
             PullOp::Take { consumer, version, offsets, cursor } => {
-                let stream = self.live_mut(name)?;
-                let taken = stream.take((name, &consumer), version, (&offsets, cursor), step)?;
+                let names = Names { stream: name, consumer: &consumer };
+                let taken = self.live_mut(name)?.take(names, version, &offsets, cursor, step)?;
                 self.handled += offsets.len() as u64;
                 PullReply::Taken(taken)
             }
@@ -98,28 +98,29 @@ impl StreamTable {
                 let offsets = messages.iter().map(|(offset, _)| *offset).collect();
                 let take = PullOp::Take { consumer: consumer.clone(), version, offsets, cursor };
                 let taken = self.pull(name, take, step)?;
-                let found = self.live_mut(name)?.consumer_mut((name, &consumer))?;
+                let found = self.consumer_mut(name, &consumer)?;
                 messages.into_iter().for_each(|(offset, stamp)| found.set_stamp(offset, stamp));
                 return Ok(taken);
             }
             PullOp::Settle { consumer, verdicts } => {
-                self.live_mut(name)?.settle((name, &consumer), &verdicts, step)?;
+                let names = Names { stream: name, consumer: &consumer };
+                self.live_mut(name)?.settle(names, &verdicts, step)?;
                 self.handled += verdicts.len() as u64;
                 PullReply::Done
             }
             PullOp::SettleDated { consumer, verdicts } => {
-                let verdicts =
-                    self.live(name)?.current_verdicts((name, &consumer), &verdicts, step)?;
+                let names = Names { stream: name, consumer: &consumer };
+                let verdicts = self.live(name)?.current_verdicts(names, &verdicts, step)?;
                 return self.pull(name, PullOp::Settle { consumer, verdicts }, step);
             }
             PullOp::Report { consumer, reported } => {
-                let stream = self.live_mut(name)?;
-                PullReply::UsedUp(stream.report((name, &consumer), &reported, Now::of(step))?)
+                let names = Names { stream: name, consumer: &consumer };
+                PullReply::UsedUp(self.live_mut(name)?.report(names, &reported, Now::of(step))?)
             }
         };
         self.removable.insert(name.clone());
         self.with_spent.insert(name.clone());
-        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        step.note_stream_changed(name);
         Ok(reply)
     }
 
@@ -161,12 +162,16 @@ impl StreamTable {
 }
 
 /// The names of a stream and of one of its consumers.
-pub(crate) type Names<'a> = (&'a Bytes, &'a Bytes);
+#[derive(Clone, Copy)]
+pub(crate) struct Names<'a> {
+    pub(crate) stream: &'a Bytes,
+    pub(crate) consumer: &'a Bytes,
+}
 
 impl StreamState {
     pub(crate) fn pull_consumer(
         &self,
-        (name, consumer): Names<'_>,
+        Names { stream: name, consumer }: Names<'_>,
     ) -> Result<(&Consumer, &PullState), Failure> {
         let found = self.consumers.get(consumer);
         let found = found.and_then(|found| Some((found, found.pull.as_deref()?)));
@@ -175,13 +180,14 @@ impl StreamState {
 
     pub(crate) fn consumer_mut(
         &mut self,
-        (name, consumer): Names<'_>,
+        Names { stream: name, consumer }: Names<'_>,
     ) -> Result<&mut Consumer, Failure> {
         self.consumers.get_mut(consumer).ok_or_else(|| no_consumer(name, consumer))
     }
 
     pub(super) fn pull_mut(&mut self, names: Names<'_>) -> Result<&mut PullState, Failure> {
-        self.consumer_mut(names)?.pull.as_deref_mut().ok_or_else(|| no_consumer(names.0, names.1))
+        let pull = self.consumer_mut(names)?.pull.as_deref_mut();
+        pull.ok_or_else(|| no_consumer(names.stream, names.consumer))
     }
 
     fn check_version(&self, names: Names<'_>, version: u64) -> Result<(), Stop> {
@@ -189,7 +195,8 @@ impl StreamState {
         if present == version {
             return Ok(());
         }
-        let text = format!("consumer {} is at version {present}, not {version}", text(names.1));
+        let text =
+            format!("consumer {} is at version {present}, not {version}", text(names.consumer));
         refuse(Code::PreconditionFailed, text)
     }
 
@@ -224,7 +231,7 @@ impl StreamState {
 
     fn create_consumer(
         &mut self,
-        (name, consumer): Names<'_>,
+        Names { stream: name, consumer }: Names<'_>,
         options: PullOptions,
         start: Start,
         step: &mut Step<'_, '_>,
@@ -315,7 +322,9 @@ impl StreamState {
         // A delay ends at a time of the clock, which may be right. `send` checks each one again.
         let present = pull.time(now.latest);
         let delayed = found.open().keys().filter_map(|offset| match found.sent(*offset)? {
-            (due, sequence, 0) if due > present => Some((*offset, due, sequence)),
+            SentMessage { due, sequence, deliveries: 0 } if due > present => {
+                Some((*offset, due, sequence))
+            }
             _ => None,
         });
         for (offset, due, sequence) in delayed.collect::<Vec<_>>() {
@@ -367,7 +376,7 @@ impl StreamState {
                     _ if open.stamp > 0 => open.stamp,
                     Entry::Occupied(known) => *known.get(),
                     Entry::Vacant(unknown) => {
-                        let stored = read_message(step.scope, &*step.overlay, names.0, at)?;
+                        let stored = read_message(step.scope, &*step.overlay, names.stream, at)?;
                         step.charge(stored.len() as u64);
                         *unknown.insert(decode(step.scope, at, stored)?.0.appended_at.0)
                     }
@@ -388,21 +397,23 @@ impl StreamState {
         &mut self,
         names: Names<'_>,
         version: u64,
-        (offsets, cursor): (&[u64], u64),
+        offsets: &[u64],
+        cursor: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<Vec<Option<Sent>>, Stop> {
         check_count("offsets", offsets.len(), TAKEN_MAX)?;
         if !offsets.is_empty() || cursor > 0 {
             self.check_version(names, version)?;
         }
-        if !offsets.is_empty() && self.controls.is_paused(names.1) {
-            let text = format!("consumer {} is paused", text(names.1));
+        if !offsets.is_empty() && self.controls.is_paused(names.consumer) {
+            let text = format!("consumer {} is paused", text(names.consumer));
             return refuse(Code::PreconditionFailed, text);
         }
-        self.note_active(names.1, Now::of(step));
-        let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
-        let (mut room, before) =
-            (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
+        self.note_active(names.consumer, Now::of(step));
+        let now = step.clock;
+        let (found, pull) = self.pull_consumer(names)?;
+        let mut room = self.room(found, pull, now, step.counters.rules);
+        let (cursor_before, sequence_before) = (found.cursor, pull.sequence);
         let skips_until = self.redriven_end.max(pull.last_until);
         // Otherwise a subject that is overwritten without pause would never be delivered.
         let sends_removed = step.counters.rules.has(Feature::RemovedMessageDeliveries)
@@ -443,20 +454,20 @@ impl StreamState {
         }
         let found = self.consumer_mut(names)?;
         found.cursor = found.cursor.max(end);
-        if let Some(&last) = offsets.last().filter(|last| **last >= before.0) {
+        if let Some(&last) = offsets.last().filter(|last| **last >= cursor_before) {
             self.defer_following(names, last, step)?;
         }
         let cursor = self.consumer_mut(names)?.cursor;
         let pull = self.pull_mut(names)?;
-        if (cursor, pull.sequence) != before {
+        if cursor != cursor_before || pull.sequence != sequence_before {
             pull.version = step.counters.next_serial();
         }
-        if pull.sequence > before.1 && step.counters.rules.has(Feature::ConsumerActivity) {
+        if pull.sequence > sequence_before && step.counters.rules.has(Feature::ConsumerActivity) {
             pull.activity.delivered_at = Some(now);
         }
-        if self.follows_consumers() && before.0 < skips_until.min(cursor) {
+        if self.follows_consumers() && cursor_before < skips_until.min(cursor) {
             // It has passed messages for which no acknowledgement will come.
-            self.sweep_again_from(before.0);
+            self.sweep_again_from(cursor_before);
         }
         Ok(taken)
     }
@@ -469,13 +480,16 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<Option<Sent>, Stop> {
         let (found, pull) = self.pull_consumer(names)?;
-        let Some((due, first_sequence, deliveries)) = found.sent(offset) else { return Ok(None) };
+        let Some(SentMessage { due, sequence: first_sequence, deliveries }) = found.sent(offset)
+        else {
+            return Ok(None);
+        };
         if due > pull.time(step.clock) || !pull.waiting.contains(&(due, offset)) {
             return Ok(None);
         }
         // The clock may have gone back and forward again during a delay.
         if deliveries == 0
-            && let Some(end) = self.delayed_to(names.0, offset, Delay::end, step)?
+            && let Some(end) = self.delayed_to(names.stream, offset, Delay::end, step)?
         {
             let open = Open::sent(pull.time(end), first_sequence, 0);
             self.consumer_mut(names)?.replace(offset, open);
@@ -487,7 +501,7 @@ impl StreamState {
         let found = self.consumer_mut(names)?;
         if acks == Acks::None {
             found.settle(offset);
-            self.release(names.0, offset, step)?;
+            self.release(names.stream, offset, step)?;
         } else {
             found.replace(offset, Open::sent(due, first_sequence, sent.deliveries));
         }
@@ -501,7 +515,7 @@ impl StreamState {
         offset: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<Option<Sent>, Stop> {
-        if offset >= self.next || Lookup::of(names.0, step).has_message(offset)? {
+        if offset >= self.next || Lookup::of(names.stream, step).has_message(offset)? {
             return Ok(None);
         }
         let pull = self.pull_mut(names)?;
@@ -517,7 +531,7 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
-        self.note_active(names.1, Now::of(step));
+        self.note_active(names.consumer, Now::of(step));
         let (found, pull) = self.pull_consumer(names)?;
         let acked = verdicts.iter().filter(|(at, it)| *it == Verdict::Ack && *at < found.cursor);
         let last =
@@ -528,7 +542,11 @@ impl StreamState {
         for (i, &(offset, verdict)) in verdicts.iter().chain(&earlier).enumerate() {
             let (found, pull) = self.pull_consumer(names)?;
             // A delayed message is open before its first delivery.
-            let Some((_, sequence, deliveries @ 1..)) = found.sent(offset) else { continue };
+            let Some(SentMessage { sequence, deliveries: deliveries @ 1.., .. }) =
+                found.sent(offset)
+            else {
+                continue;
+            };
             let due = match verdict {
                 Verdict::Ack | Verdict::Term => {
                     self.consumer_mut(names)?.settle(offset);
@@ -538,7 +556,7 @@ impl StreamState {
                         self.pull_mut(names)?.activity.acked_at = Some(step.clock);
                     }
                     if i < VERDICTS_MAX {
-                        self.release(names.0, offset, step)?;
+                        self.release(names.stream, offset, step)?;
                     } else if self.follows_consumers() {
                         self.sweep_again_from(offset);
                     }

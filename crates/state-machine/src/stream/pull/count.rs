@@ -13,13 +13,14 @@ use atoll_base::{Timestamp, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::read::{Selection, Space};
+use super::commands::Names;
+use super::read::Space;
 use super::state::is_selected;
 use crate::error::MachineError;
 use crate::knobs;
 use crate::stop::{Stop, check_size};
 use crate::stream::consumers::delay::Now;
-use crate::stream::jetstream::search::{Effort, check_filters};
+use crate::stream::jetstream::search::Effort;
 use crate::stream::jetstream::subjects::{Summary, literal_prefix};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
@@ -42,22 +43,18 @@ impl StreamState {
         let mut counted = Counted { count: 0, resume: None, next: self.next };
         let subject_bytes = place.map_or(0, |it| it.subject.len());
         check_size("subject", subject_bytes as u64, SUBJECT_BYTES_MAX as u64)?;
-        let selection = match select {
-            Select::Filters(filters) => {
-                check_filters(filters)?;
-                Selection { consumer: None, filters, last_until: 0 }
+        let selection = self.selection(lookup.name, select)?;
+        if let Select::Consumer(consumer) = select {
+            let (found, _) = self.pull_consumer(Names { stream: lookup.name, consumer })?;
+            if place.is_none() {
+                let ready = found.backlog.ready_offsets(lookup);
+                // A page without space only counts the expired messages before the first other one.
+                let mut no_space = Space::new(0);
+                let expired =
+                    self.fill_page(lookup, ready, &mut no_space, &mut Vec::new(), now.earliest)?;
+                counted.count = found.backlog.ready_count().saturating_sub(expired);
             }
-            Select::Consumer(consumer) => {
-                let (found, pull) = self.pull_consumer((lookup.name, consumer))?;
-                if place.is_none() {
-                    let ready = found.backlog.ready_offsets(lookup);
-                    let page = (&mut Space::new(0), &mut Vec::new());
-                    let expired = self.read_open(lookup, ready, page, now)?;
-                    counted.count = found.backlog.ready_count().saturating_sub(expired);
-                }
-                Selection::of(consumer, pull)
-            }
-        };
+        }
         let Some(from) = self.first_unexpired(lookup, from, now.earliest)? else { return Ok(None) };
         let offsets = self.next - from;
         if offsets == 0 || place.is_none() && self.selects_all_from(lookup, &selection, from)? {

@@ -34,15 +34,15 @@ impl StreamState {
         offset: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, Stop> {
-        let lookup = Lookup::of(names.0, step);
+        let lookup = Lookup::of(names.stream, step);
         if offset < self.gaps_end && !lookup.has_message(offset)? {
             return Ok(false);
         }
-        let due = self.delayed_to(names.0, offset, Delay::start, step)?;
+        let due = self.delayed_to(names.stream, offset, Delay::start, step)?;
         if due.is_some() && step.counters.rules.has(Feature::DeferredPullMessages) {
             let found = self.consumer_mut(names)?;
             found.cursor = offset + 1;
-            found.defer_undelivered(names.0, offset, step)?;
+            found.defer_undelivered(names.stream, offset, step)?;
             return Ok(false);
         }
         let due = due.unwrap_or(step.clock);
@@ -83,12 +83,13 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<bool, Stop> {
         let (found, pull) = self.pull_consumer(names)?;
-        if !found.backlog.get(Lookup::of(names.0, step), offset)?.is_some_and(|it| it.is_ready()) {
+        let deferred = found.backlog.get(Lookup::of(names.stream, step), offset)?;
+        if !deferred.is_some_and(|it| it.is_ready()) {
             return Ok(false);
         }
         let open = Open::sent(pull.time(step.clock), pull.sequence + 1, 0);
         let found = self.consumer_mut(names)?;
-        found.backlog.take(names.0, offset, step)?;
+        found.backlog.take(names.stream, offset, step)?;
         found.replace(offset, open);
         Ok(true)
     }
@@ -101,12 +102,12 @@ impl StreamState {
         last: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        let lookup = Lookup::of(names.0, step);
+        let lookup = Lookup::of(names.stream, step);
         let (consumer, pull) = self.pull_consumer(names)?;
         if consumer.backlog.get(lookup, last)?.is_none() {
             return Ok(());
         }
-        let selection = Selection::of(names.1, pull);
+        let selection = Selection::of(names.consumer, pull);
         let (mut effort, mut cursor, mut delayed) =
             (Effort::new(knobs::passed_per_take()), self.next, Vec::new());
         for found in self.candidates(lookup, &pull.options.filters, consumer.cursor..self.next) {
@@ -125,7 +126,7 @@ impl StreamState {
         }
         let consumer = self.consumer_mut(names)?;
         consumer.cursor = cursor;
-        delayed.iter().for_each(|message| consumer.backlog.insert(names.0, message, step));
+        delayed.iter().for_each(|message| consumer.backlog.insert(names.stream, message, step));
         Ok(())
     }
 }

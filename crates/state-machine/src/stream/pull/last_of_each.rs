@@ -10,7 +10,7 @@ use atoll_storage::Direction;
 use bytes::Bytes;
 
 use super::commands::check_count;
-use super::read::{Space, message};
+use super::read::Space;
 use crate::knobs;
 use crate::stop::{Stop, refuse};
 use crate::stream::jetstream::search::{Effort, check_filters, last_search};
@@ -24,26 +24,16 @@ impl StreamState {
         &self,
         lookup: Lookup<'_>,
         filters: &[Bytes],
-        (range, limit): (Range<u64>, u64),
+        range: Range<u64>,
+        limit: u64,
         now: Timestamp,
     ) -> Result<Scanned, Stop> {
         let mut offsets = self.last_offsets(lookup, filters, range.end, now)?;
         offsets.retain(|offset| *offset >= range.start);
         offsets.sort_unstable();
-        let (mut space, mut effort) =
-            (Space::new(limit), Effort::new(knobs::searched_messages_max()));
-        let (mut fresh, mut passed) = (Vec::new(), 0);
-        for offset in &offsets {
-            let found = lookup.message(*offset)?;
-            let has_expired = self.has_expired(lookup, &found, now)?;
-            if !effort.admits(&found) || !(has_expired || space.admits(&found)) {
-                break;
-            }
-            passed += 1;
-            if !has_expired {
-                fresh.push(message(lookup, found)?);
-            }
-        }
+        let mut fresh = Vec::new();
+        let all = offsets.iter().copied().map(Ok);
+        let passed = self.fill_page(lookup, all, &mut Space::new(limit), &mut fresh, now)? as usize;
         Ok(Scanned {
             seen: Seen { next: self.next, ..Seen::default() },
             now,

@@ -12,6 +12,7 @@ use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
+use super::commands::Names;
 use super::state::{PullState, is_selected};
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
@@ -40,28 +41,14 @@ pub struct NewSubjects {
 }
 
 impl StateMachine {
-    /// Answers a query at the leader's time `now`. It never waits.
+    /// Answers a query at the leader's time `now`. It never waits. Adds the bytes that it visits
+    /// to `visited_bytes`, also if it fails.
     ///
     /// # Errors
     /// `NotFound` for a missing stream or consumer, `InvalidArgument` for bad filters or a query
     /// that needs an index, `TooLarge` if a last message is too hard to find, `Damaged` when the
     /// engine fails.
     pub fn pull_query(
-        &self,
-        engine: &dyn Engine,
-        name: &Bytes,
-        query: &PullQuery,
-        now: Now,
-    ) -> Result<PullResponse, Failure> {
-        self.metered_pull_query(engine, name, query, now, &mut 0)
-    }
-
-    /// As [`StateMachine::pull_query`]. Adds the bytes that it visits to `visited_bytes`, also if it
-    /// fails.
-    ///
-    /// # Errors
-    /// As [`StateMachine::pull_query`].
-    pub fn metered_pull_query(
         &self,
         engine: &dyn Engine,
         name: &Bytes,
@@ -81,7 +68,7 @@ impl StateMachine {
                 stream.last(lookup, subject, now.earliest).map(PullResponse::Last)
             }
             PullQuery::LastOfEach { filters, from, before, limit } => stream
-                .last_of_each(lookup, filters, (*from..*before, *limit), now.earliest)
+                .last_of_each(lookup, filters, *from..*before, *limit, now.earliest)
                 .map(PullResponse::Scanned),
             PullQuery::Subjects { filter, after } => stream.subject_page(lookup, filter, after),
             PullQuery::Scan { select, from, limit, .. } => stream
@@ -93,9 +80,12 @@ impl StateMachine {
                     &self.streams.usage,
                 )
                 .map(PullResponse::Scanned),
-            PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
+            PullQuery::NextReport { consumer } => {
+                stream.next_report(Names { stream: name, consumer }, now)
+            }
             PullQuery::Activity { consumer } => {
-                Ok(PullResponse::Activity(stream.pull_consumer((name, consumer))?.1.activity))
+                let (_, pull) = stream.pull_consumer(Names { stream: name, consumer })?;
+                Ok(PullResponse::Activity(pull.activity))
             }
             PullQuery::Count { select, from, place } => stream
                 .count_page(lookup, select, *from, place.as_ref(), now)
@@ -106,10 +96,7 @@ impl StateMachine {
             let consumers = page.iter().filter_map(|info| stream.consumers.get(&info.name));
             *visited_bytes += consumers.map(|it| STEP_BYTES * it.open().len() as u64).sum::<u64>();
         }
-        response.map_err(|stop| match stop {
-            Stop::Refused(failure) => failure,
-            Stop::Broken(error) => damaged(&error),
-        })
+        response.map_err(Stop::into_failure)
     }
 
     /// Whether a scan that waits while the state is `seen` must go on waiting. If so, `seen` moves
@@ -120,8 +107,10 @@ impl StateMachine {
     pub fn keeps_waiting(
         &self,
         engine: &dyn Engine,
-        (name, select): (&Bytes, &Select),
-        (seen, now): (&mut Seen, Now),
+        name: &Bytes,
+        select: &Select,
+        seen: &mut Seen,
+        now: Now,
         new: &mut NewSubjects,
     ) -> Result<bool, Failure> {
         let stream = self.streams.live(name)?;
@@ -131,7 +120,9 @@ impl StateMachine {
         }
         let filters = match select {
             Select::Filters(filters) => filters,
-            Select::Consumer(it) => &stream.pull_consumer((name, it))?.1.options.filters,
+            Select::Consumer(consumer) => {
+                &stream.pull_consumer(Names { stream: name, consumer })?.1.options.filters
+            }
         };
         if filters.is_empty() || check_filters(filters).is_err() {
             return Ok(false);
@@ -187,7 +178,7 @@ impl StateMachine {
 
 pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Now) -> Option<PullInfo> {
     let pull = found.pull.as_ref()?;
-    let first = found.open().keys().next().and_then(|at| Some((found.sent(*at)?.1, *at)));
+    let first = found.open().keys().next().and_then(|at| Some((found.sent(*at)?.sequence, *at)));
     let (sequence, offset) = first.unwrap_or((pull.sequence + 1, found.cursor));
     let offset = found.backlog.first().map_or(offset, |deferred| deferred.min(offset));
     Some(PullInfo {
@@ -203,7 +194,7 @@ pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Now) -> Option<Pull
     })
 }
 
-pub(super) fn message(lookup: Lookup<'_>, found: Found) -> Result<Message, MachineError> {
+fn message(lookup: Lookup<'_>, found: Found) -> Result<Message, MachineError> {
     decode_intact(lookup.scope, found.offset, found.stored)
 }
 
@@ -218,7 +209,7 @@ impl Space {
         Self { messages: limit.min(TAKEN_MAX as u64) as usize, bytes: 0 }
     }
 
-    pub(super) fn admits(&mut self, found: &Found) -> bool {
+    fn admits(&mut self, found: &Found) -> bool {
         let bytes = self.bytes + found.stored.len() as u64;
         let fits = self.messages > 0 && (self.bytes == 0 || bytes <= knobs::pull_page_bytes_max());
         (self.messages, self.bytes) = (if fits { self.messages - 1 } else { 0 }, bytes);
@@ -311,11 +302,28 @@ impl StreamState {
         Ok(PullResponse::Subjects { counts, resume: None })
     }
 
+    pub(super) fn selection<'a>(
+        &'a self,
+        stream: &Bytes,
+        select: &'a Select,
+    ) -> Result<Selection<'a>, Stop> {
+        match select {
+            Select::Filters(filters) => {
+                check_filters(filters)?;
+                Ok(Selection { consumer: None, filters, last_until: 0 })
+            }
+            Select::Consumer(consumer) => {
+                let (_, pull) = self.pull_consumer(Names { stream, consumer })?;
+                Ok(Selection::of(consumer, pull))
+            }
+        }
+    }
+
     fn seen(&self, name: &Bytes, select: &Select, now: Now) -> Result<Seen, Failure> {
         let Select::Consumer(consumer) = select else {
             return Ok(Seen { next: self.next, ..Seen::default() });
         };
-        let (found, pull) = self.pull_consumer((name, consumer))?;
+        let (found, pull) = self.pull_consumer(Names { stream: name, consumer })?;
         let (version, open) = (pull.version, found.open().len() as u64);
         let stamp = pull.steady_stamp(now);
         let rules = FormatRules::first_with(Feature::DeferredPullMessages);
@@ -354,29 +362,23 @@ impl StreamState {
         let mut space = Space::new(limit);
         let (mut due, mut fresh) = (Vec::new(), Vec::new());
         let (mut stamp, mut deferred_left) = (now.latest, 0);
-        let selection = match select {
-            Select::Filters(filters) => {
-                check_filters(filters)?;
-                Selection { consumer: None, filters, last_until: 0 }
+        let selection = self.selection(lookup.name, select)?;
+        if let Select::Consumer(consumer) = select {
+            let (found, pull) = self.pull_consumer(Names { stream: lookup.name, consumer })?;
+            if self.controls.is_paused(consumer) {
+                space.messages = 0;
             }
-            Select::Consumer(consumer) => {
-                let (found, pull) = self.pull_consumer((lookup.name, consumer))?;
-                if self.controls.is_paused(consumer) {
-                    space.messages = 0;
-                }
-                stamp = pull.steady_stamp(now);
-                self.read_open(lookup, pull.due(stamp).map(Ok), (&mut space, &mut due), now)?;
-                space.messages = space.messages.min(self.room(found, pull, stamp, rules));
-                if rules.has(Feature::ResourceOwners) {
-                    space.messages = space.messages.min(usage.room(found, stamp));
-                }
-                let ready = found.backlog.ready_offsets(lookup);
-                let read = self.read_open(lookup, ready, (&mut space, &mut due), now)?;
-                deferred_left = found.backlog.ready_count().saturating_sub(read);
-                from = from.max(found.cursor);
-                Selection::of(consumer, pull)
+            stamp = pull.steady_stamp(now);
+            self.fill_page(lookup, pull.due(stamp).map(Ok), &mut space, &mut due, now.earliest)?;
+            space.messages = space.messages.min(self.room(found, pull, stamp, rules));
+            if rules.has(Feature::ResourceOwners) {
+                space.messages = space.messages.min(usage.room(found, stamp));
             }
-        };
+            let ready = found.backlog.ready_offsets(lookup);
+            let read = self.fill_page(lookup, ready, &mut space, &mut due, now.earliest)?;
+            deferred_left = found.backlog.ready_count().saturating_sub(read);
+            from = from.max(found.cursor);
+        }
         let (mut resume, mut more, mut counted_to) = (None, 0, self.next);
         let needs_reading = self.may_have_expired_out_of_order(now.earliest);
         let mut effort = Effort::new(knobs::searched_messages_max());
@@ -409,19 +411,20 @@ impl StreamState {
         Ok(Scanned { seen, now: stamp, due, fresh, resume, more: more + deferred_left, counted_to })
     }
 
-    /// Adds open messages to a page while it has space. Returns how many it has added or found
-    /// expired.
-    pub(super) fn read_open(
+    /// Adds the messages at these offsets to a page while it has space. Returns how many it has
+    /// added or found expired.
+    pub(super) fn fill_page(
         &self,
         lookup: Lookup<'_>,
         offsets: impl Iterator<Item = Result<u64, MachineError>>,
-        (space, page): (&mut Space, &mut Vec<Message>),
-        now: Now,
+        space: &mut Space,
+        page: &mut Vec<Message>,
+        now: Timestamp,
     ) -> Result<u64, MachineError> {
         let (mut effort, mut read) = (Effort::new(knobs::searched_messages_max()), 0);
         for offset in offsets {
             let found = lookup.message(offset?)?;
-            let has_expired = self.has_expired(lookup, &found, now.earliest)?;
+            let has_expired = self.has_expired(lookup, &found, now)?;
             if !effort.admits(&found) || !(has_expired || space.admits(&found)) {
                 break;
             }

@@ -14,7 +14,7 @@ use atoll_base::{Timestamp, injected_bug};
 use super::commands::{Names, check_count};
 use super::state::REPORTED;
 use crate::stop::Stop;
-use crate::stream::consumers::consumer::Open;
+use crate::stream::consumers::consumer::{Open, SentMessage};
 use crate::stream::consumers::delay::Now;
 use crate::stream::state::StreamState;
 
@@ -27,14 +27,13 @@ impl StreamState {
         now: Now,
     ) -> Result<Vec<(u64, u64)>, Stop> {
         check_count("offsets", reported.len(), REPORTED_MAX)?;
-        self.note_active(names.1, now);
+        self.note_active(names.consumer, now);
         let now = now.latest;
         let keeps_them = self.follows_consumers();
         for &offset in reported {
             let (found, pull) = self.pull_consumer(names)?;
-            let sent =
-                found.sent(offset).filter(|(due, ..)| pull.exhausted.contains(&(*due, offset)));
-            let Some((_, sequence, deliveries)) = sent else { continue };
+            let sent = found.sent(offset).filter(|it| pull.exhausted.contains(&(it.due, offset)));
+            let Some(SentMessage { sequence, deliveries, .. }) = sent else { continue };
             let found = self.consumer_mut(names)?;
             match keeps_them || injected_bug!(ReportedMessageKept) {
                 true => found.replace(offset, Open::sent(REPORTED, sequence, deliveries)),
@@ -47,7 +46,9 @@ impl StreamState {
         let until = pull.time(Timestamp(now.0.saturating_add(REPORT_WAIT_MS)));
         let (found, mut claimed) = (self.consumer_mut(names)?, Vec::new());
         for offset in over {
-            let Some((_, sequence, deliveries)) = found.sent(offset) else { continue };
+            let Some(SentMessage { sequence, deliveries, .. }) = found.sent(offset) else {
+                continue;
+            };
             found.replace(offset, Open::sent(until, sequence, deliveries));
             claimed.push((offset, deliveries));
         }

@@ -11,6 +11,7 @@ use super::record;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::Scope;
+use crate::kinds;
 use crate::overlay::Reads;
 use crate::stream::consumers::backlog;
 use crate::stream::consumers::usage::{Usage, UsageTotals};
@@ -132,10 +133,11 @@ impl StreamTable {
     /// Checks that the stored messages are exactly those in the streams' offset ranges, and that
     /// the indexes list them (STREAM-11).
     pub(crate) fn check_messages(&self, stored: &[(Bytes, Bytes)]) -> Result<(), String> {
-        let (index, stored): (Vec<_>, Vec<_>) =
-            stored.iter().cloned().partition(|(key, _)| subjects::is_index_key(key));
+        let (index, stored): (Vec<_>, Vec<_>) = stored.iter().cloned().partition(|(key, _)| {
+            kinds::is_any(key, &[kinds::SUBJECT_SUMMARY, kinds::SUBJECT_ENTRY])
+        });
         let (expiring, stored): (Vec<_>, Vec<_>) =
-            stored.into_iter().partition(|(key, _)| ttl::is_entry_key(key));
+            stored.into_iter().partition(|(key, _)| kinds::is_any(key, &[kinds::EXPIRING_MESSAGE]));
         let mut expiring: BTreeSet<_> = expiring.into_iter().map(|(key, _)| key).collect();
         let (mut count, mut wanted) = (0, Vec::new());
         for (name, stream) in &self.streams {

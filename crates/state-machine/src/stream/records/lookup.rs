@@ -26,6 +26,11 @@ impl<'a> Lookup<'a> {
         Self { scope: step.scope, reads: &*step.overlay, name }
     }
 
+    /// Reads a record of the tree `Messages`.
+    pub(crate) fn get(self, key: &[u8]) -> Result<Option<Bytes>, MachineError> {
+        self.reads.get(self.scope.messages(), key).map_err(|e| self.scope.engine(e))
+    }
+
     /// The records of the tree `Messages` from the first key to just before the second one.
     pub(crate) fn scan(
         self,

@@ -45,8 +45,8 @@ impl StreamTable {
             }
             Place::Worker(name, consumer, place) => {
                 let found = stream.consumers.get_mut(&consumer).ok_or_else(orphan)?;
-                let member @ (worker, ..) = record::decode_member(value)?;
-                found.join(member, place);
+                let (worker, prefetch, progress) = record::decode_member(value)?;
+                found.join(worker, prefetch, progress, place);
                 found.changed_members.clear();
                 self.by_lease.entry(worker.lease).or_default().insert((name, consumer, worker));
             }

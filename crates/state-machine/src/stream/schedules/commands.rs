@@ -397,8 +397,8 @@ impl StreamState {
         for consumer in self.consumers.values() {
             let pull = consumer.pull.as_ref();
             let is_for_it = pull.is_none_or(|it| is_selected(&it.options.filters, subject));
-            let is_used_up = pull.zip(consumer.sent(offset)).is_some_and(|(pull, (due, ..))| {
-                due <= pull.time(now) && pull.exhausted.contains(&(due, offset))
+            let is_used_up = pull.zip(consumer.sent(offset)).is_some_and(|(pull, sent)| {
+                sent.due <= pull.time(now) && pull.exhausted.contains(&(sent.due, offset))
             });
             if is_for_it && !is_used_up && !consumer.is_settled(lookup, offset)? {
                 return Ok(true);

@@ -19,17 +19,15 @@ use bytes::Bytes;
 
 use super::state::{MessageRecord, ScheduleState};
 use crate::error::MachineError;
-use crate::knobs;
 use crate::metered::PAIR_BYTES;
 use crate::shares::User;
 use crate::step::Step;
 use crate::stop::Stop;
 use crate::stream::NAME_BYTES_MAX;
 use crate::stream::records::lookup::{Lookup, Results};
+use crate::{kinds, knobs};
 
 const VERSION: u8 = 1;
-/// Follows the stream's name in all keys of schedules. The kind of the record comes next.
-const SCHEDULES: u8 = 18;
 const STATE: u8 = 0;
 const MESSAGE: u8 = 1;
 /// By due time, and by descending time of the plan.
@@ -297,14 +295,8 @@ pub(crate) fn saved<'a>(
     })
 }
 
-/// Whether a key of the tree `Messages` belongs to a schedule.
-pub(crate) fn is_schedule_key(key: &[u8]) -> bool {
-    let mut r = KeyReader::new(key);
-    r.string().is_some() && r.u8() == Some(SCHEDULES)
-}
-
 fn prefix(stream: &[u8], kind: u8) -> KeyWriter {
-    KeyWriter::with_capacity(stream.len() + 48).string(stream).u8(SCHEDULES).u8(kind)
+    KeyWriter::with_capacity(stream.len() + 48).string(stream).u8(kinds::SCHEDULE).u8(kind)
 }
 
 fn entry_key(stream: &[u8], order: usize, rank: u64, name: &[u8]) -> Vec<u8> {
@@ -326,8 +318,7 @@ fn read(lookup: Lookup<'_>, kind: u8, name: &[u8]) -> Result<Option<Bytes>, Mach
     if name.len() > NAME_BYTES_MAX {
         return Ok(None);
     }
-    let key = prefix(lookup.name, kind).tail(name);
-    lookup.reads.get(lookup.scope.messages(), &key).map_err(|e| lookup.scope.engine(e))
+    lookup.get(&prefix(lookup.name, kind).tail(name))
 }
 
 /// Reads a schedule without its message.

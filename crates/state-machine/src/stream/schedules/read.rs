@@ -13,7 +13,7 @@ use crate::keys::Scope;
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
 use crate::stop::Stop;
-use crate::stream::messages::publish::{Encoded, check_extras, check_space};
+use crate::stream::messages::publish::{Amount, Encoded, check_extras, check_space};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::table::StreamTable;
 
@@ -44,7 +44,7 @@ impl StateMachine {
         save: impl FnMut(Result<SavedSchedule, Failure>) -> Result<(), E>,
     ) -> Result<(), E> {
         let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        index::saved(lookup, &[]).map(|it| it.map_err(failure_of)).try_for_each(save)
+        index::saved(lookup, &[]).map(|it| it.map_err(Stop::into_failure)).try_for_each(save)
     }
 
     /// Returns a schedule that the rules of format 5 have left in memory.
@@ -77,7 +77,7 @@ impl StateMachine {
         name: &[u8],
     ) -> Result<Option<ScheduleState>, Failure> {
         let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        self.streams.find_schedule(lookup, name).map_err(failure_of)
+        self.streams.find_schedule(lookup, name).map_err(Stop::into_failure)
     }
 
     /// Passes a page of schedules to `add`, by name. Returns whether further ones follow.
@@ -126,7 +126,9 @@ impl StateMachine {
     /// Whether the stream would take the smallest message now.
     #[must_use]
     pub fn has_room_in(&self, stream: &Bytes) -> bool {
-        self.streams.live(stream).is_ok_and(|it| check_space(stream, it, (1, 1)).is_ok())
+        self.streams
+            .live(stream)
+            .is_ok_and(|it| check_space(stream, it, Amount { messages: 1, bytes: 1 }).is_ok())
     }
 
     /// Checks that the stream would take a message of the schedule now.
@@ -146,11 +148,13 @@ impl StateMachine {
         let stamp = self.streams.clock().latest;
         let bytes = Encoded::new(&message, stamp, stamp, found.allows_ttl()).bytes.len();
         let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        match check_space(stream, found, (1, bytes as u64)).map_err(failure_of) {
+        match check_space(stream, found, Amount { messages: 1, bytes: bytes as u64 })
+            .map_err(Stop::into_failure)
+        {
             Err(failure) if failure.code == Code::TooLarge => Err(Obstacle::Message(failure)),
             Err(failure) => Err(Obstacle::Stream(failure)),
             Ok(()) => check_extras(found, [&message].into_iter(), lookup)
-                .map_err(|stop| Obstacle::Message(failure_of(stop))),
+                .map_err(|stop| Obstacle::Message(stop.into_failure())),
         }
     }
 }
@@ -171,12 +175,5 @@ impl StreamTable {
         }
         let what = format!("{wanted} records of schedules expected, {stored} stored");
         if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
-    }
-}
-
-fn failure_of(stop: Stop) -> Failure {
-    match stop {
-        Stop::Refused(failure) => failure,
-        Stop::Broken(error) => damaged(&error),
     }
 }

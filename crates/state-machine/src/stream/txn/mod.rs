@@ -19,7 +19,7 @@ use atoll_base::{LeaseId, injected_bug};
 use self::check::{Checked, Outcome};
 use super::jobs::commands::due_at;
 use super::messages::publish::Encoded;
-use super::table::{StreamTable, late};
+use super::table::StreamTable;
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::step::Step;
@@ -109,9 +109,12 @@ impl ApplyBatch<'_> {
                 one = StreamStep::Publish { stream, message: due_at(message, due, &step) };
             }
             if let StreamStep::Publish { stream, message } = one {
-                let state = streams.live(&stream).map_err(|e| late(step.scope, e.into()))?;
+                let state =
+                    streams.live(&stream).map_err(|e| Stop::from(e).after_check(step.scope))?;
                 let stored = Encoded::published(&message, state, &step);
-                streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
+                streams
+                    .append(&stream, stored, &mut step)
+                    .map_err(|e| e.after_check(step.scope))?;
                 streams.deliver_all(&stream, &mut step)?;
             } else {
                 streams.do_step(one, &mut step)?;
@@ -128,7 +131,7 @@ impl ApplyBatch<'_> {
         for one in steps {
             let StreamStep::Cancel { stream, job } = one else { continue };
             let outcome =
-                streams.cancel(stream, *job, &mut step).map_err(|e| late(step.scope, e))?;
+                streams.cancel(stream, *job, &mut step).map_err(|e| e.after_check(step.scope))?;
             results.push(Outcome::Cancelled(outcome.is_done().into()).into_result());
         }
         Ok(results)
@@ -203,7 +206,8 @@ impl StreamTable {
                 StreamOp::Publish { stream, messages: vec![due_at(message, due, step)] }
             }
             StreamStep::PublishNamed { stream, job } => {
-                self.append_named(&stream, &job, step).map_err(|stop| late(step.scope, stop))?;
+                self.append_named(&stream, &job, step)
+                    .map_err(|stop| stop.after_check(step.scope))?;
                 return Ok(StreamReply::Done);
             }
             // Cancels have run before the other steps.
@@ -215,11 +219,11 @@ impl StreamTable {
             | StreamStep::Fail { .. }
             | StreamStep::Reject { .. }
             | StreamStep::Postpone { .. } => {
-                self.apply_verdict(&one, step).map_err(|stop| late(step.scope, stop))?;
+                self.apply_verdict(&one, step).map_err(|stop| stop.after_check(step.scope))?;
                 return Ok(StreamReply::Done);
             }
         };
-        match self.apply(op, step).map_err(|stop| late(step.scope, stop))? {
+        match self.apply(op, step).map_err(|stop| stop.after_check(step.scope))? {
             Reply::Stream(reply) => Ok(reply),
             other => Err(step.scope.inconsistent(format!("a step has the reply {other:?}"))),
         }

@@ -68,8 +68,15 @@ fn join(shard: &mut Shard, consumer: &'static str) -> Option<Code> {
 /// The delivery that the worker of the consumer `w` has.
 fn held(shard: &Shard) -> DeliveryId {
     let (replica, consumer) = (&shard.replica, Bytes::from("w"));
-    let names = (&STREAM, &consumer);
-    let all = replica.state_machine.deliveries(&replica.engine, names, WORKER, (Token(0), 1000));
+
+    let all = replica.state_machine.deliveries(
+        &replica.engine,
+        &STREAM,
+        &consumer,
+        WORKER,
+        Token(0),
+        1000,
+    );
     let Delivery { token, message, .. } = all.unwrap().remove(0);
     DeliveryId { stream: STREAM, consumer, offset: message.offset, token }
 }
@@ -459,7 +466,7 @@ fn lag_is_counted_without_reading_the_messages() {
         let query = PullQuery::Count { select, from: 504, place: None };
         let (state, engine) = (&shard.replica.state_machine, &shard.replica.engine);
         let mut visited = 0;
-        state.metered_pull_query(engine, &STREAM, &query, Now::default(), &mut visited).unwrap();
+        state.pull_query(engine, &STREAM, &query, Now::default(), &mut visited).unwrap();
         assert!(visited < 10_000, "{consumer} has read {visited} bytes");
         assert_eq!(shard.count(consumer), Some((lag, 1)));
     }

@@ -11,7 +11,7 @@ use atoll_api::{
 };
 use atoll_base::{Code, Revision, Timestamp};
 use atoll_state_machine::MachineLimits;
-use atoll_state_machine::stream::Now;
+use atoll_state_machine::stream::{Now, PageSize};
 use atoll_storage::Engine as _;
 use bytes::Bytes;
 
@@ -91,7 +91,7 @@ impl Shard {
         let Replica { state_machine, engine, .. } = &self.replica;
         let now =
             Now { earliest: Timestamp(self.now - self.earlier_ms), latest: Timestamp(self.now) };
-        state_machine.pull_query(engine, &STREAM, &query, now).map_err(|it| it.code)
+        state_machine.pull_query(engine, &STREAM, &query, now, &mut 0).map_err(|it| it.code)
     }
 
     pub(crate) fn describe(&self) -> Described {
@@ -100,7 +100,7 @@ impl Shard {
 
     pub(crate) fn messages(&self) -> Vec<Message> {
         let Replica { state_machine, engine, .. } = &self.replica;
-        state_machine.messages(engine, (&STREAM, None), 0, (u64::MAX, u64::MAX)).unwrap().messages
+        state_machine.messages(engine, &STREAM, None, 0, PageSize::UNLIMITED).unwrap().messages
     }
 
     pub(crate) fn publish(&mut self, all: Vec<Conditional>) -> Vec<Result<u64, Rejected>> {

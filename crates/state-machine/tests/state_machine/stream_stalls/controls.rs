@@ -154,7 +154,7 @@ fn workers_take_turns_at_a_small_limit() {
     let mut done = [0; 3];
     for at in (0..3).cycle().take(18) {
         let Replica { state_machine, engine, .. } = &shard.steady;
-        let held = state_machine.deliveries(engine, (&JOBS, &A), workers[at], (Token(0), u64::MAX));
+        let held = state_machine.deliveries(engine, &JOBS, &A, workers[at], Token(0), u64::MAX);
         for it in held.unwrap() {
             let (offset, token) = (it.message.offset, it.token);
             let id = DeliveryId { stream: JOBS, consumer: A, offset, token };

@@ -4,7 +4,7 @@ use atoll_api::pull_load::PullLoad;
 use atoll_api::stream_view::{ViewQuery, ViewResponse};
 use atoll_api::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
 use atoll_base::{Epoch, KeyspaceId, Revision};
-use atoll_state_machine::stream::{DELAYED_MAX, UNACKNOWLEDGED_MAX};
+use atoll_state_machine::stream::{DELAYED_MAX, PageSize, UNACKNOWLEDGED_MAX};
 use atoll_storage::{Engine, Tree};
 
 use super::*;
@@ -219,7 +219,10 @@ fn backup_lists_deferred_messages_and_a_restore_defers_them_again() {
     let query = ViewQuery::Deferred { stream: JOBS, consumer: consumer.clone(), from: 2 };
     assert_eq!(offsets(query), [3, 4]);
 
-    let messages = state_machine.messages(engine, (&JOBS, None), 0, (9, 9999)).unwrap().messages;
+    let messages = state_machine
+        .messages(engine, &JOBS, None, 0, PageSize { messages: 9, bytes: 9999 })
+        .unwrap()
+        .messages;
     let position =
         ConsumerPosition { cursor: 1, unacknowledged: vec![], ..shard.consumer().into() };
     let open = |offsets: &[u64], cursor| {

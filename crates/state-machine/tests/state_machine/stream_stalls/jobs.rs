@@ -204,7 +204,7 @@ fn job_that_is_redriven_for_another_consumer_is_no_work_and_not_waiting() {
     assert_eq!(Vec::from_iter(pending.iter().map(has_work)), [false, true]);
     let now = Now { earliest: wall, latest: wall };
     let mut index = UnopenedIndex::default();
-    state_machine.update_unopened_index(engine, (&JOBS, &mut index), now, 9999, &mut 0);
+    state_machine.update_unopened_index(engine, &JOBS, &mut index, now, 9999, &mut 0);
     let status = state_machine.stream_status_at(&JOBS, Some(&index), now).unwrap().unwrap();
     assert_eq!(Vec::from_iter(status.info.consumers.iter().map(|it| it.waiting)), [0, 1]);
 }

@@ -6,12 +6,14 @@ pub(crate) mod model;
 pub(crate) mod random;
 mod shards;
 
-use atoll_api::{BatchWriter, Command, CommandId, Event, KeyRange, Op, Reply};
+use atoll_api::{BatchWriter, Command, CommandId, Event, JoinOp, KeyRange, Op, Reply, Worker};
 use atoll_base::{
-    ClientId, Entry, EntryKind, KeyspaceId, LogIndex, Sequence, ShardId, Term, Timestamp,
+    ClientId, ClusterFormat, Entry, EntryKind, KeyspaceId, LogIndex, Sequence, ShardId, Term,
+    Timestamp,
 };
 use atoll_state_machine::{Applied, Effect, MachineLimits, StateMachine};
 use atoll_storage::{Engine, MemEngine};
+use bytes::Bytes;
 
 pub(crate) const SHARD: ShardId = ShardId(7);
 
@@ -41,6 +43,11 @@ impl Replica {
             self.run(0, Command::anonymous(Op::UpgradeRules));
         }
         self
+    }
+
+    /// Whether the shard has the rules of format 3 or later ones.
+    pub(crate) fn has_upgraded_rules(&self) -> bool {
+        self.state_machine.rules_to_propose(ClusterFormat::V3).is_none()
     }
 
     /// Builds the entry that follows the last applied one.
@@ -88,6 +95,22 @@ pub(crate) fn entry(index: LogIndex, stamp: u64, commands: &[Command]) -> Entry 
         payload.push(command);
     }
     Entry { term: Term(1), index, kind: EntryKind::Commands, payload: payload.finish() }
+}
+
+/// The join of a worker that sends no reports and sets no option.
+pub(crate) fn plain_join(stream: Bytes, consumer: Bytes, worker: Worker, prefetch: u64) -> JoinOp {
+    JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch,
+        from: None,
+        by_key: false,
+        tries: None,
+        hold_ms: None,
+        reports: false,
+        may_lapse: false,
+    }
 }
 
 pub(crate) fn identified(client: u64, sequence: u64, first_unacknowledged: u64, op: Op) -> Command {

@@ -39,8 +39,10 @@ impl Consumer {
     /// messages; if that is negative, busy workers lose messages that wait.
     pub(in crate::stream) fn deliver(
         &mut self,
-        (name, end): (&Bytes, u64),
-        (passed, mut allowance): (&mut usize, i64),
+        name: &Bytes,
+        end: u64,
+        passed: &mut usize,
+        mut allowance: i64,
         step: &mut Step<'_, '_>,
         mut take: impl FnMut(u64, &Step<'_, '_>) -> Result<Taken, MachineError>,
     ) -> Result<Vec<Given>, MachineError> {
@@ -86,7 +88,7 @@ impl Consumer {
                         unopened_since = delay.sent;
                         continue;
                     }
-                    Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
+                    Taken::Message(key, delay) => self.open_next(name, key, delay, step)?,
                 }
                 if rules.has(Feature::BoundedAssignment)
                     && self.next_deliverable(name, step).is_none()
@@ -158,7 +160,8 @@ impl Consumer {
     pub(in crate::stream) fn open_next(
         &mut self,
         name: &Bytes,
-        (key, delay): (Bytes, Delay),
+        key: Bytes,
+        delay: Delay,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let offset = self.cursor;

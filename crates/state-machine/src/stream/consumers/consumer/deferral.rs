@@ -146,7 +146,7 @@ impl Consumer {
             }
         };
         if let Some(key) = freed
-            && let Some(next) = self.backlog.next_blocked(Lookup::of(name, step), (&key, offset))?
+            && let Some(next) = self.backlog.next_blocked(Lookup::of(name, step), &key, offset)?
         {
             let message = self.backlog.take(name, next, step)?;
             self.place(name, Deferred { is_blocked: false, ..message }, step);

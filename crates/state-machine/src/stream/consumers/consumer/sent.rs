@@ -5,6 +5,16 @@ use atoll_base::Timestamp;
 
 use super::{Consumer, Open, State};
 
+/// An open message of a pull consumer.
+#[derive(Clone, Copy)]
+pub(crate) struct SentMessage {
+    /// When it may be delivered again, or for the first time.
+    pub(crate) due: Timestamp,
+    /// The sequence number of its first delivery.
+    pub(crate) sequence: u64,
+    pub(crate) deliveries: u64,
+}
+
 impl Consumer {
     /// Moves the cursor past a message that has no delay, and opens it with its first delivery.
     /// Does nothing if the consumer takes no acknowledgements.
@@ -39,14 +49,14 @@ impl Consumer {
         }
     }
 
-    /// The due time, first sequence and deliveries of an open message of a pull consumer.
-    pub(crate) fn sent(&self, offset: u64) -> Option<(Timestamp, u64, u64)> {
+    /// The state of an open message of a pull consumer.
+    pub(crate) fn sent(&self, offset: u64) -> Option<SentMessage> {
         let Open { state: State::Sent { due, sequence }, failures, .. } =
             *self.open.get(&offset)?
         else {
             return None;
         };
-        Some((due, sequence, failures))
+        Some(SentMessage { due, sequence, deliveries: failures })
     }
 
     /// Rebuilds the indexes of a pull consumer, whose limit of deliveries may have changed.
