@@ -41,7 +41,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) estimated_rows: u64,
     /// The term of the entry that is being applied.
     pub(crate) term: Term,
-    /// The commands to refuse, by their entries and their places in those.
+    /// The commands that are refused because they need a damaged table. Each is given by its entry
+    /// and its place in that entry.
     pub(crate) unreadable: BTreeSet<(LogIndex, usize)>,
     /// The last entry that was marked as one from before a restart.
     pub(crate) replayed: Option<LogIndex>,

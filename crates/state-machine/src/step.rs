@@ -26,9 +26,10 @@ pub(crate) struct Step<'s, 'e> {
     pub(crate) effects: &'s mut Vec<Effect>,
     /// The term of the entry.
     pub(crate) term: Term,
-    /// The time for streams: the stamp of the entry, or `log_clock` by the rules of format 2.
+    /// The time for streams: the stamp of the entry. The rules of format 2 use `log_clock` instead.
     pub(crate) clock: Timestamp,
-    /// The same, or the earlier time that the leader holds possible. Messages age and delays end by it.
+    /// The earliest that the true time may be. It is before `clock` only after the clocks have
+    /// jumped. Messages expire and delays end by this time, so that they never do too early.
     pub(crate) expiry_time: Timestamp,
     /// The latest stamp of any entry.
     pub(crate) log_clock: Timestamp,

@@ -318,7 +318,8 @@ impl ApplyBatch<'_> {
         is_near.then_some(time)
     }
 
-    /// Whether a time is ahead of the leaders' stamps by at most this many times the allowed skew.
+    /// Whether a time is plausible: it may be ahead of the latest stamp by `skews` times the
+    /// allowed skew of clocks.
     fn is_within(&self, skews: u64, time: Timestamp) -> bool {
         time.0.saturating_sub(self.kv.state.clock.0) <= skews * CLOCK_SKEW_MAX_MS
     }

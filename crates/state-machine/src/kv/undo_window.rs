@@ -56,9 +56,9 @@ impl StateMachine {
         self.retention.outlasts_etcd_compactions()
     }
 
-    /// The oldest revision that a window keeps if it begins at `start`. `budget` is the present
-    /// [`replacement_bytes`] plus the allowance. Also returns the time of the first changes that it
-    /// keeps: that revision stays until the window has passed them.
+    /// Returns the oldest revision that the undo window keeps if it begins at `start`, and the time
+    /// of the oldest changes in it. That revision stays until the window has passed this time.
+    /// `budget` is the present [`replacement_bytes`] plus the allowance.
     #[must_use]
     pub fn undo_revision(&self, start: Timestamp, budget: u64) -> (Revision, Option<Timestamp>) {
         let (mut bytes, mut change, mut first) = (0_u64, SizeChange::default(), None);

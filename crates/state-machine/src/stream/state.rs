@@ -62,7 +62,8 @@ pub(crate) struct StreamState {
     pub(super) idle_check: Option<Timestamp>,
     /// The time for which the stream was last entered in the table's `ages`. Not stored.
     pub(super) age: Option<Timestamp>,
-    /// It has markers, and an intent publishes to it. Not stored: it is set before each cleanup.
+    /// No message may expire now: the stream would append a marker, and a prepared transaction has
+    /// reserved its next offset. Not stored: it is set before each cleanup.
     pub(super) is_expiry_postponed: bool,
     /// Not stored: only metrics and health checks read it.
     pub(super) skips: Skips,
@@ -76,7 +77,8 @@ pub(super) struct Extended {
     pub(super) is_silent: bool,
     /// Subjects that have messages.
     pub(super) subjects: u64,
-    /// Counts the changes after which a restore can't repeat the earlier removals.
+    /// Counts the edits, such as deletes and new options. After one, a backup must copy all
+    /// messages again, because a restore of the earlier copy would not remove the same ones.
     pub(super) edits: u64,
     pub(super) restore: Restore,
     /// With `allows_ttl`: the messages below this offset have outlived the maximum age.

@@ -59,7 +59,7 @@ pub(crate) struct StreamTable {
     pub(super) has_more_spent: bool,
     /// Whether the expiry of any stream is postponed.
     pub(super) has_postponed_expiry: bool,
-    /// The times of the last entry, by the rules of format 3. They only trigger checks.
+    /// The time of the last entry, which shows when the clock goes back. It only triggers checks.
     pub(super) now: Now,
 }
 

@@ -251,8 +251,8 @@ impl StreamTable {
 }
 
 impl StreamState {
-    /// Whether the position has unacknowledged messages, while its consumer has none, has no
-    /// workers and is not a pull consumer.
+    /// Whether an earlier command of this restore has created the position's consumer, and left its
+    /// unacknowledged messages to this one.
     fn awaits(&self, position: &ConsumerPosition) -> bool {
         let is_unused = |it: &Consumer| {
             let has_open = !it.open().is_empty() || it.backlog.count() > 0;
@@ -325,8 +325,9 @@ impl StreamState {
         Ok(Some((key, delay)))
     }
 
-    /// Its open messages are due at once, unless they are delayed, and have all their deliveries.
-    /// Those beyond its limit of pending messages wait in its backlog.
+    /// Turns a restored consumer into a pull consumer. Its open messages are due at once, unless
+    /// they are delayed, and have all their deliveries left. Those beyond its limit of pending
+    /// messages wait in its backlog.
     fn make_pull_consumer(
         &mut self,
         stream: &Bytes,

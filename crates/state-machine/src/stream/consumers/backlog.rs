@@ -363,7 +363,8 @@ impl Backlog {
         Ok(first.and_then(|(key, _)| last_number(&key)))
     }
 
-    /// The message whose wait began last, if that was after `now`. The caller must restart its wait.
+    /// Finds a message whose wait began after `now`, which means that the clock has gone back. The
+    /// caller must restart its wait.
     pub(crate) fn next_from_the_future(
         &mut self,
         lookup: Lookup<'_>,

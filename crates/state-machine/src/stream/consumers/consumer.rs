@@ -168,7 +168,7 @@ pub(crate) struct Consumer {
     pub(crate) backlog: Backlog,
     /// The open messages that are not deferred.
     open: BTreeMap<u64, Open>,
-    /// Why the last try of such a message has failed. Since format 6.
+    /// Why the last try has failed, for the messages in `open`. Since format 6.
     pub(crate) errors: BTreeMap<u64, String>,
     /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
@@ -215,7 +215,7 @@ impl Consumer {
         self.members.values().map(|member| member.held.len() as u64).sum()
     }
 
-    /// Those of them that no program is known to have received.
+    /// The messages of its workers that no program is known to have received.
     pub(crate) fn unreported_count(&self) -> u64 {
         self.members.values().map(Member::unreported_count).sum()
     }
@@ -240,7 +240,8 @@ impl Consumer {
         self.open.keys().next().copied().into_iter().chain(self.backlog.first()).min()
     }
 
-    /// Not for a consumer that may have deferred messages: see [`Consumer::is_settled`].
+    /// Whether a message is below the cursor and not in memory. It may still be deferred, which
+    /// only [`Consumer::is_settled`] finds out.
     pub(crate) fn has_settled(&self, offset: u64) -> bool {
         offset < self.cursor && !self.open.contains_key(&offset)
     }
@@ -463,8 +464,9 @@ impl Consumer {
         first.map(|(due, _)| due)
     }
 
-    /// Ends the wait of one delayed message, whose new state `end` returns, or restarts one that
-    /// began after `now`. Returns whether there was one.
+    /// Advances one delayed message in memory. If its wait is over, it gets the state that `end`
+    /// returns. If the wait began after `now`, the clock has gone back and the wait begins again.
+    /// Returns whether there was such a message.
     pub(crate) fn advance_delay<E>(
         &mut self,
         now: Now,
@@ -549,8 +551,8 @@ impl Consumer {
         (next - self.cursor).min(kept.saturating_sub(opened))
     }
 
-    /// All of [`Consumer::unopened_max`] count as waiting. The offsets of deferred messages are not
-    /// listed.
+    /// Describes the consumer without reading the engine. So all messages from the cursor on count
+    /// as waiting, and the offsets of deferred messages are not listed.
     pub(crate) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
         atoll_base::work::add(self.open.len());
         let (deferred, not_due) = (self.backlog.count(), self.backlog.delayed());

@@ -173,8 +173,9 @@ impl StreamTable {
 }
 
 impl StreamState {
-    /// As [`Self::remove_if_settled`], after `consumer` has settled the message. One that was redriven
-    /// for it does not wait for the others, which would get it if `consumer` were deleted.
+    /// Removes a message that `consumer` has just settled, if no other consumer needs it. A message
+    /// that was redriven for `consumer` goes at once. If it stayed, the other consumers would get
+    /// it after `consumer` is deleted.
     pub(crate) fn remove_if_finished(
         &mut self,
         name: &Bytes,
@@ -250,8 +251,8 @@ struct Evicted {
 }
 
 impl Evicted {
-    /// Makes room for `more` messages of `bytes` in all. Refuses if that would remove a message
-    /// that is not settled, such as one that was just redriven.
+    /// Counts the oldest messages that have to go so that the added ones fit. Refuses if one of
+    /// them is not settled, such as a message that was just redriven.
     fn make_room(
         &mut self,
         name: &Bytes,

@@ -10,12 +10,14 @@ use atoll_base::{Feature, Timestamp};
 use crate::counters::FormatRules;
 use crate::step::Step;
 
-/// The times that an entry holds possible. A wait begins at the latest, and ends by the earliest.
+/// The present time, as an interval. Its ends differ only after the clocks have jumped, while it is
+/// unknown which time is right. A wait begins at the latest time and ends by the earliest, so that
+/// it is never too short.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Now {
-    /// Before the stamp only while the time is in a transition.
+    /// The earliest that the true time may be.
     pub earliest: Timestamp,
-    /// The stamp.
+    /// The stamp of the entry, or the leader's clock in a query.
     pub latest: Timestamp,
 }
 
@@ -60,7 +62,8 @@ impl Wait {
         Timestamp(self.since.0.saturating_add(self.delay.length_ms))
     }
 
-    /// The wait that follows this one, which is over or began after `now`.
+    /// Checks a wait that is over, or that began after `now` because the clock has gone back.
+    /// Returns the new wait, or `None` if the message is due.
     pub(crate) fn next(self, now: Now) -> Option<Self> {
         let is_over = self.due() <= now.earliest && self.delay.sent > now.latest;
         self.delay.wait(now).filter(|_| !is_over)

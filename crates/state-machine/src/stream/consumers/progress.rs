@@ -89,7 +89,8 @@ pub(crate) enum AtCrash {
 }
 
 impl Progress {
-    /// That of a worker without reports, whose program counts as having all of its messages.
+    /// The progress of a worker that sends no reports. Its program counts as having all of its
+    /// messages.
     pub(crate) const WITHOUT_REPORTS: Self = Self {
         started: Token(u64::MAX),
         reserved: Token(u64::MAX),
@@ -120,7 +121,8 @@ impl Progress {
         }
     }
 
-    /// [`Silence::repeats`] once the reservation with this number is accepted. A copy adds none.
+    /// The value of [`Silence::repeats`] after the report with this number has reserved `token`. A
+    /// report that arrives twice counts only once.
     pub(crate) fn repeats_after(&self, token: Token, number: u64) -> u8 {
         if token > self.reserved {
             return 0;

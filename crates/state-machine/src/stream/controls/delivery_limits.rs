@@ -65,7 +65,7 @@ impl DeliveryLimits {
         self.used_at(0)
     }
 
-    /// Likewise, without those whose period is over at `now`.
+    /// The deliveries that count against the rate at `now`. Those whose period is over don't.
     fn used_at(&self, now: u64) -> u64 {
         let counted = self.received.iter().filter(|(at, _)| self.end_of_period(*at) > now);
         counted.fold(self.unreported, |sum, (_, count)| sum.saturating_add(*count))
@@ -102,7 +102,8 @@ impl DeliveryLimits {
         self.unreported = unreported;
     }
 
-    /// With a rate: `started` deliveries went to workers without reports, whose programs have them at once.
+    /// Counts new deliveries against the rate. `started` of them went to workers that send no
+    /// reports, and so count as received now.
     pub(crate) fn after_assignment(&mut self, unreported: u64, started: u64, now: Timestamp) {
         self.add_received(now.0, started);
         self.unreported = unreported;

@@ -24,7 +24,7 @@ use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::{Restore, StreamState};
 use crate::stream::table::StreamTable;
 
-/// What it costs of that budget when a consumer continues to open messages.
+/// What the cleanup's budget is charged when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
@@ -97,7 +97,7 @@ impl StreamTable {
         self.ages.first().map(|(at, _)| *at)
     }
 
-    /// The times of the last entry, by the rules of format 3.
+    /// The time of the last entry. It stays 0 by the rules of format 2.
     pub(crate) fn clock(&self) -> Now {
         self.now
     }

@@ -342,7 +342,8 @@ impl StreamState {
         rules: FormatRules,
     ) -> usize {
         let pending = pull.pending(now);
-        // Elsewhere, `Take` and `Report` settle messages whose last wait is over.
+        // A message without deliveries left takes room only in a stream that keeps it for its
+        // consumers. In other streams, `Take` and `Report` settle it after its last wait.
         let open = if self.follows_consumers() { found.open().len() } else { pending };
         let max = usize::try_from(pull.options.pending_max).ok().filter(|max| *max > 0);
         let below_max = max.map_or(usize::MAX, |max| max.saturating_sub(pending));
@@ -420,7 +421,8 @@ impl StreamState {
             && pull.options.acks == Acks::None
             && self.delayed_until <= step.expiry_time;
         if !self.follows_consumers() {
-            // So many stay until they are reported.
+            // Messages without deliveries left stay until a gateway has reported them, up to a
+            // limit. The oldest beyond it are settled here.
             let keeps_used_up = step.counters.rules.has(Feature::KeptUsedUpMessages);
             let kept = if keeps_used_up { PULL_OPEN_MAX } else { 0 };
             let count = pull.exhausted.len().saturating_sub(kept).min(TAKEN_MAX);

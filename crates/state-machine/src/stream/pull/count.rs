@@ -27,7 +27,8 @@ use crate::stream::state::StreamState;
 
 /// A row counts once more for each so many bytes of its subject.
 const ROW_BYTES: usize = 128;
-/// The count of a subject's consumed messages can't be resumed, so it may take so many pages' rows.
+/// Counting a subject's messages before the first counted offset can't be divided into pages. So it
+/// may read as many rows as this many pages.
 const CONSUMED_PAGES_MAX: u64 = 10;
 
 impl StreamState {

@@ -28,9 +28,9 @@ pub(crate) struct PullState {
     pub(crate) active_at: Timestamp,
     /// How much earlier than `active_at` the true time may have been. Since format 6.
     pub(crate) earlier_ms: u64,
-    /// Due times are stamps plus this. It grows when the clock goes back between two commands, so that
-    /// no message waits for long. From format 6 on it shrinks when the clock jumps ahead in a
-    /// transition, so that no wait ends early.
+    /// The consumer has a clock of its own for due times, which shows the stamp plus this lag. If
+    /// the stamps go back between two commands, the lag grows, so that no message waits too long.
+    /// If they jump ahead, it shrinks, so that no wait ends early (since format 6).
     pub(crate) lag_ms: i64,
     /// Since format 7.
     pub(crate) activity: Activity,
@@ -40,9 +40,9 @@ pub(crate) struct PullState {
     pub(crate) stored_backlog: Backlog,
     /// Open messages with deliveries left, by due time.
     pub(crate) waiting: BTreeSet<(Timestamp, u64)>,
-    /// Those among them that have had no delivery.
+    /// The messages of `waiting` that have had no delivery.
     pub(crate) undelivered: BTreeSet<(Timestamp, u64)>,
-    /// The other open messages, by the end of the wait after their last delivery.
+    /// The open messages without deliveries left, by the end of the wait after the last one.
     pub(crate) exhausted: BTreeSet<(Timestamp, u64)>,
 }
 
@@ -57,8 +57,9 @@ impl PullState {
         Timestamp(time.0.saturating_sub_signed(self.lag_ms))
     }
 
-    /// The stamp that `now` would have without the jumps since the last command. Of the earliest and
-    /// the latest time, the one that has advanced less counts, unless it has jumped back.
+    /// The stamp that `now` would have if the clocks had not jumped since the last command. Both
+    /// ends of `now` tell how much time has passed. The smaller amount counts, unless that end has
+    /// jumped back.
     pub(crate) fn steady_stamp(&self, now: Now) -> Timestamp {
         if self.earlier_ms == 0 && now.earliest == now.latest {
             return now.latest;

@@ -282,7 +282,7 @@ pub(crate) fn list<'a>(lookup: Lookup<'a>, after: &[u8]) -> Results<'a, (Bytes, 
     }))
 }
 
-/// The same for a backup, which has no owners.
+/// The schedules whose names follow `after`, as a backup saves them: without their owners.
 pub(crate) fn saved<'a>(
     lookup: Lookup<'a>,
     after: &[u8],

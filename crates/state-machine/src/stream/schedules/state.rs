@@ -28,7 +28,7 @@ pub struct ScheduleState {
     pub(crate) last: Option<(Occurrence, u64)>,
     /// The occurrences that it has published.
     pub published: u64,
-    /// Those that it has left out.
+    /// The occurrences that it has left out.
     pub skipped: u64,
     /// Whether it is paused. The record of format 5 lacks this field and the following ones.
     pub is_paused: bool,
@@ -45,9 +45,10 @@ pub struct ScheduleState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MessageRecord {
     Unwritten,
-    /// With the cost of the schedule.
+    /// The record can be read. The number is the cost of the schedule.
     Intact(u64),
-    /// Likewise. The schedule has an empty message in its place, which it never publishes.
+    /// The record is damaged, and the number is the cost that the schedule had. It now has an empty
+    /// message, which it never publishes.
     Lost(u64),
 }
 

@@ -23,7 +23,7 @@ use crate::stream::table::{StreamTable, check_length, text};
 
 /// What the steps will do.
 pub(super) struct Checked {
-    /// For each step. That of a cancel by id is left to the caller.
+    /// The outcome of each step. For a cancel by id, the caller fills it in.
     pub(super) outcomes: Vec<Outcome>,
     /// A cancel by id for each job that a name cancels or replaces.
     pub(super) cancels: Vec<StreamStep>,

@@ -11,7 +11,8 @@ use crate::knobs;
 use crate::step::Step;
 use crate::stream::consumers::delay::Delay;
 
-/// A large message counts once more for each so many bytes that its read is charged.
+/// A message that is passed counts once against the entry's budget, and once more for each so many
+/// bytes that were read.
 const PASSED_BYTES: u64 = 32 << 10;
 
 /// What a consumer finds at its cursor.
@@ -34,9 +35,10 @@ pub(in crate::stream) struct Given {
 
 impl Consumer {
     /// Assigns deliverable messages to free workers, and then those that wait at busy workers.
-    /// `end` is the next offset of the stream `name`, `take` reads the message at an offset, and
-    /// `passed` counts against [`knobs::passed_per_entry`]. Workers end up with at most `allowance` more
-    /// messages; if that is negative, busy workers lose messages that wait.
+    /// `end` is the next offset of the stream `name`, and `take` reads the message at an offset.
+    /// `passed` counts the messages that the entry has opened without a delivery, up to
+    /// [`knobs::passed_per_entry`]. `allowance` is how many more messages the workers may have. If
+    /// it is negative, busy workers lose messages that they have not started.
     pub(in crate::stream) fn deliver(
         &mut self,
         name: &Bytes,

@@ -34,7 +34,8 @@ impl Member {
         self.held_after(self.progress.started).take_while(move |(token, _)| *token <= last)
     }
 
-    /// The deliveries that may lapse. Idle workers can take those that wait at a busy one.
+    /// The deliveries that may lapse. Those that wait at a busy worker never do, because an idle
+    /// worker can take them.
     fn awaited(&self) -> impl Iterator<Item = Token> {
         let last = if self.progress.is_busy { self.progress.reserved } else { Token(u64::MAX) };
         let may_lapse = self.progress.silence.may_lapse;
@@ -68,7 +69,8 @@ impl Consumer {
         let mut given_back = Vec::new();
         for (place, member) in &self.members {
             if member.progress.is_busy {
-                // They have no part of the rate that could pass to an idle worker with them.
+                // A lapsed delivery no longer counts against the rate. So it must not pass straight
+                // to an idle worker, and is assigned anew.
                 given_back.extend(member.lapsed().filter(|it| it.0 > member.progress.reserved));
             }
             let mut silence = member.progress.silence;
