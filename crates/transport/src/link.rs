@@ -76,16 +76,6 @@ pub struct Identity {
 /// Limits and timeouts of a node's links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkSettings {
-    /// Maximum queued messages per peer.
-    pub queue_messages_max: usize,
-    /// Maximum queued bytes per peer. Snapshot chunks have a separate queue of the same size.
-    pub queue_bytes_max: usize,
-    /// Target size of a frame; a larger message gets its own frame.
-    pub frame_bytes: usize,
-    /// The initial delay after a failed connection; doubles up to `backoff_max`, with jitter.
-    pub backoff_min: Duration,
-    /// The maximum delay between connection attempts.
-    pub backoff_max: Duration,
     /// A partner that sends nothing for this long is reported down. An idle link to it sends four
     /// to eight keepalives in that time.
     pub silence_max: Duration,
@@ -96,11 +86,6 @@ pub struct LinkSettings {
 impl Default for LinkSettings {
     fn default() -> Self {
         Self {
-            queue_messages_max: 65_536,
-            queue_bytes_max: 64 << 20,
-            frame_bytes: 1 << 20,
-            backoff_min: Duration::from_millis(20),
-            backoff_max: Duration::from_secs(1),
             silence_max: Duration::from_millis(400),
             wire: WireLimits { message_bytes_max: 64 << 20, ..WireLimits::default() },
         }

@@ -29,6 +29,15 @@ use crate::accept::LINK;
 use crate::shared_stream::SharedStream;
 use crate::tls::Tls;
 
+/// Maximum queued messages per peer.
+const QUEUE_MESSAGES_MAX: usize = 65_536;
+/// Maximum queued bytes per peer. Snapshot chunks have a separate queue of the same size.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Target size of a frame; a larger message gets its own frame.
+const FRAME_BYTES: usize = 1 << 20;
+/// The pause after a failed connection doubles from the first value to the second, with jitter.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum bytes read of a refusal's reason.
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
 /// The sender reports a message from this size on (LINK-6).
@@ -282,9 +291,9 @@ impl Links {
             return;
         }
         let bounds = QueueBounds {
-            messages_max: self.settings.queue_messages_max,
-            bytes_max: self.settings.queue_bytes_max,
-            frame_bytes: self.settings.frame_bytes,
+            messages_max: QUEUE_MESSAGES_MAX,
+            bytes_max: QUEUE_BYTES_MAX,
+            frame_bytes: FRAME_BYTES,
             message_bytes_max: self.settings.wire.message_bytes_max,
         };
         let queue = || Queue::new(bounds, self.stats.clone());
@@ -373,7 +382,7 @@ impl Drop for Owner {
 impl Owner {
     async fn run(mut self) {
         let seed = (self.identity.node.0 << 32) ^ self.to.0 ^ u64::from(std::process::id());
-        let mut backoff = Backoff::new(self.settings.backoff_min, self.settings.backoff_max, seed);
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX, seed);
         let mut reported = String::new();
         loop {
             if let Traffic::Bulk(queue) = self.traffic.clone()
@@ -404,7 +413,7 @@ impl Owner {
                     _ => known.foreign.remove(&self.to),
                 });
             }
-            if began.elapsed() > self.settings.backoff_max {
+            if began.elapsed() > BACKOFF_MAX {
                 backoff.reset();
             }
             // Log only when the reason changes, not on every attempt.

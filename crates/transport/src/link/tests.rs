@@ -412,7 +412,7 @@ async fn new_partner_is_watched_at_once_and_sends_fast_keepalives() {
     // Slow keepalives never come, and their timeout never ends.
     let hour = Duration::from_secs(3600);
     let wire = WireLimits { keepalive_interval: hour, ..WireLimits::default() };
-    let settings = |silence_max| LinkSettings { silence_max, wire, ..LinkSettings::default() };
+    let settings = |silence_max| LinkSettings { silence_max, wire };
     let short = Duration::from_millis(40);
     for (silence_max, is_silent) in [(hour, true), (short, false)] {
         let mut listens = node_set(5, 1, settings(short)).await;
