@@ -55,7 +55,7 @@ pub struct FollowerStatus {
     pub state: &'static str,
 }
 
-/// What a replica is doing. [`ReplicaStatus::state`] is released as a string, and holds its name.
+/// What a replica is doing. The released [`ReplicaStatus`] holds its name as a string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ReportedState {

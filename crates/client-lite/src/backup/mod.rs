@@ -21,7 +21,6 @@ mod message_file;
 mod previous;
 mod regions;
 mod restore;
-mod restore_compat;
 mod scope;
 mod selection;
 mod settings;

@@ -4,6 +4,8 @@
 //! has their split policies and the users. So no client sees a part of a backup. The hidden
 //! keyspaces are the only record of progress.
 
+mod compat;
+
 use std::time::SystemTime;
 
 use atoll_api::TxnOp;
@@ -17,7 +19,7 @@ use atoll_cluster::{Catalog, plan};
 use super::buckets::Buckets;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
-use super::{fencing, leaderless, regions, restore_compat, settings};
+use super::{fencing, leaderless, regions, settings};
 use crate::kv::load::publish;
 use crate::{
     Client, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData, LoadedKeyspace, Loader,
@@ -51,7 +53,7 @@ pub(super) async fn restore(
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
     let catalog = client.newest_catalog().await?;
-    restore_compat::check_format(catalog.format(), manifest)?;
+    compat::check_format(catalog.format(), manifest)?;
     let manifest = &settings::with_those_of_replaced(manifest, &catalog);
     let prefix = hidden_prefix(manifest) + &transfer.selection_id();
     let started = hidden_keyspaces(client).await?;
@@ -151,7 +153,7 @@ async fn restore_limits(
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
 ) -> Result<(), Failure> {
-    let limits = restore_compat::limits(transfer, saved);
+    let limits = compat::limits(transfer, saved);
     if let Some(history) = limits.history {
         keyspace.limit_history(Some(history)).await?;
     }
@@ -364,13 +366,13 @@ async fn load_streams(
 ) -> Result<(), BackupError> {
     let mut buckets = Buckets::default();
     for file in files {
-        if restore_compat::leaves_out(transfer, file) {
+        if compat::leaves_out(transfer, file) {
             continue;
         }
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
         let mut has_lost_names = false;
         while let Some(mut block) = blocking(|| blocks.next_block())? {
-            has_lost_names = has_lost_names || restore_compat::loses_names(transfer, file, &block);
+            has_lost_names = has_lost_names || compat::loses_names(transfer, file, &block);
             buckets.continue_at(loader.revision(), &mut block);
             loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;

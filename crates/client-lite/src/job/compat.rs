@@ -1,4 +1,5 @@
-//! Refuses the jobs that a cluster of an older format would misunderstand.
+//! Refuses the jobs that a cluster of an older format would misunderstand. Each check can go once
+//! every supported format has its feature.
 
 use atoll_base::{ClusterFormat, Failure, Feature};
 use atoll_job::{Functions, InputFile, Job};

@@ -1,4 +1,6 @@
 //! What a request needs while its cluster has an older format, or has just left one.
+//!
+//! The removal of a field can go once every supported format has its feature.
 
 use std::sync::Arc;
 

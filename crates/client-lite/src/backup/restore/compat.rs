@@ -1,5 +1,5 @@
 //! What a restore refuses or leaves out in a cluster of an older format. Whatever is left out gets
-//! a note.
+//! a note. Each check can go once every supported format has its feature.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use atoll_api::HistoryLimits;
 use atoll_backup_files::manifest::{DataFile, ERROR_FILES, Manifest, SavedKeyspace};
 use atoll_base::Feature;
 
-use super::transfer::Backup;
+use crate::backup::transfer::Backup;
 use crate::{ClusterFormat, Failure, LoadData, Protocol};
 
 /// The saved limits of a keyspace's history that the cluster can store.
