@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::Message;
+use atoll_api::{Message, dead_letters_of};
+
 use atoll_api::pull_op::matches;
-use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
+use atoll_api::pull_query::{Described, PullQuery, PullResponse, Scanned, Select};
 use bytes::Bytes;
 
 use super::{BEFORE_ALL, Reads, Violation, refused};
@@ -29,14 +30,14 @@ impl Reads<'_> {
             if self.time == BEFORE_ALL {
                 self.check_filter(filter, stream.next)?;
             }
-            self.check_count(std::slice::from_ref(filter), stream.next)?;
+            self.check_count(std::slice::from_ref(filter), &stream)?;
             if self.messages.len() <= EXPIRED_PASSED {
                 let visible = self.scan(filter, 0, stream.next)?;
                 let found = self.ask(&PullQuery::Last { subject: filter.clone() })?;
                 self.same("the last match", &found, &PullResponse::Last(visible.last().cloned()))?;
             }
         }
-        self.check_count(&["c".into(), "a.x".into(), "a.*".into(), "b.>".into()], stream.next)
+        self.check_count(&["c".into(), "a.x".into(), "a.*".into(), "b.>".into()], &stream)
     }
 
     fn check_consumers(&self) -> Result<(), Violation> {
@@ -80,7 +81,7 @@ impl Reads<'_> {
     }
 
     /// A count from the index finds as many matches as the scans that read them.
-    fn check_count(&self, filters: &[Bytes], next: u64) -> Result<(), Violation> {
+    fn check_count(&self, filters: &[Bytes], stream: &Described) -> Result<(), Violation> {
         // Some messages are always before the counted ones.
         let counted = self.messages.len().div_ceil(2).min(WINDOW);
         let from = self.messages[self.messages.len() - counted].offset;
@@ -89,7 +90,10 @@ impl Reads<'_> {
         loop {
             let query = PullQuery::Count { select: select(), from, place: place.clone() };
             let PullResponse::Counted(page) = self.ask(&query)? else { panic!() };
-            let Some(page) = page else { return Ok(()) };
+            let Some(page) = page else {
+                return self
+                    .require(self.may_lack_count(stream), || format!("{query:?} has no count"));
+            };
             count += page.count;
             if page.resume.is_none() {
                 break;
@@ -99,8 +103,16 @@ impl Reads<'_> {
         }
         let limit = self.page_size();
         let scan = |from| PullQuery::Scan { select: select(), from, limit, unless: None };
-        let expected = self.pages(from, next, scan)?.len() as u64;
+        let expected = self.pages(from, stream.next, scan)?.len() as u64;
         self.same("the count from the index", &count, &expected)
+    }
+
+    /// Whether only a scan may be able to count, because messages may have expired or been redriven.
+    fn may_lack_count(&self, stream: &Described) -> bool {
+        let dead = dead_letters_of(self.name);
+        stream.extras.as_ref().is_some_and(|it| it.allows_ttl)
+            || stream.options.max_age_ms.is_some() && self.time != BEFORE_ALL
+            || self.machine.stream_names().any(|it| *it == dead)
     }
 
     fn scan(&self, filter: &Bytes, from: u64, next: u64) -> Result<Vec<Message>, Violation> {

@@ -230,13 +230,15 @@ impl Run {
             shard.query(PullQuery::Subjects { filter: filter.into(), after: Bytes::new() }),
             Ok(PullResponse::Subjects { counts: counts.collect(), resume: None })
         );
-        for name in model.consumers.keys() {
+        for (name, consumer) in &model.consumers {
             let (page, (due, fresh, rest)) = (shard.scan(name, 2), model.scan(name, 2, shard.now));
             assert_eq!((offsets(&page.due), offsets(&page.fresh)), (due, fresh), "{name}");
             assert_eq!(page.more, rest.len() as u64, "{name}");
             let all = model.scan(name, 0, shard.now).2;
-            if let Some((count, _)) = shard.count(name) {
-                assert_eq!(count, all.len() as u64, "{name}");
+            match shard.count(name) {
+                Some((count, _)) => assert_eq!(count, all.len() as u64, "{name}"),
+                // Only a scan finds the last message of each subject.
+                None => assert!(consumer.cursor < consumer.last_until, "{name} has no count"),
             }
             assert_eq!(page.resume, rest.first().copied().unwrap_or(model.last + 1), "{name}");
         }
