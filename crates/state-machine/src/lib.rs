@@ -17,8 +17,9 @@
 //! - **APPLY-5** All state is bounded by [`MachineLimits`].
 //! - **APPLY-6** The applied index is in the same engine batch as the entries' writes.
 //!
-//! Reading order: [`atoll_api`] (input and output), [`state_machine`] and [`apply`]
-//! (the loop), `kv` (the data model), `session` (exactly once), [`watch`], [`snapshot`]; `lease`
+//! Reading order: [`atoll_api`] (input and output), [`state_machine`] and [`apply`] (the loop),
+//! `step` and `stop` (the context and the refusal of a command), `keys` and `kinds` (where the
+//! records are), `kv` (the data model), `session` (exactly once), [`watch`], [`snapshot`]; `lease`
 //! and `lock`, and `locks_and_leases` for their effect on keys; `intent` for transactions over
 //! several shards; [`stream`]; `shape`, split and merge. [`versions`] is separate: the storage of
 //! leaderless shards.

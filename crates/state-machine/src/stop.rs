@@ -77,3 +77,11 @@ pub(crate) fn check_size(what: &str, bytes: u64, limit: u64) -> Result<(), Failu
     }
     Err(Failure::new(Code::TooLarge, format!("{what} has {bytes} bytes, limit is {limit}")))
 }
+
+/// Refuses a command with more than `max` items of one kind.
+pub(crate) fn check_count(what: &str, count: usize, max: usize) -> Result<(), Stop> {
+    match count <= max {
+        true => Ok(()),
+        false => refuse(Code::InvalidArgument, format!("{count} {what}, limit is {max}")),
+    }
+}

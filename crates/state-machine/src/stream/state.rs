@@ -136,6 +136,11 @@ impl StreamState {
         self.extras().map_or(Keep::Limits, |extras| extras.keep)
     }
 
+    /// Whether a message stays in the stream as long as it is open.
+    pub(super) fn follows_consumers(&self) -> bool {
+        self.options.retention == Retention::Work || self.keep() != Keep::Limits
+    }
+
     pub(super) fn restore(&self) -> Restore {
         self.extended.as_ref().map_or(Restore::Done, |extended| extended.restore)
     }

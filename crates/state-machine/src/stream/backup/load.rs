@@ -17,14 +17,14 @@ use bytes::Bytes;
 
 use crate::kv::check_holds;
 use crate::step::Step;
-use crate::stop::{Stop, refuse};
+use crate::stop::{Stop, check_count, refuse};
 use crate::stream::consumers::backlog::Deferred;
 use crate::stream::consumers::consumer::{Consumer, Open, State, order_key};
 use crate::stream::consumers::delay::Delay;
 use crate::stream::jetstream::configure::check_extras;
 use crate::stream::messages::origin::redriven_for;
 use crate::stream::messages::publish::Encoded;
-use crate::stream::pull::commands::{Names, check_count};
+use crate::stream::pull::commands::Names;
 use crate::stream::pull::state::PullState;
 use crate::stream::records::stored::{decode, next_message};
 use crate::stream::state::{Restore, StreamState};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::filter_index::FilterIndex;
 use super::search::{Effort, check_filters};
-use super::subjects::{self, Found};
+use super::subjects::{self, Found, is_selected};
 use super::ttl;
 use crate::effect::MessageEdit;
 use crate::error::MachineError;
@@ -18,7 +18,6 @@ use crate::metered::PAIR_BYTES;
 use crate::overlay::{INDEX_STEP_BYTES, STEP_BYTES};
 use crate::step::Step;
 use crate::stop::Stop;
-use crate::stream::pull::state::is_selected;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::next_message;

@@ -7,11 +7,10 @@ use atoll_base::Code;
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::subjects::{Found, is_literal};
+use super::subjects::{Found, is_literal, is_selected};
 use crate::error::MachineError;
 use crate::knobs;
 use crate::stop::{Stop, refuse};
-use crate::stream::pull::state::is_selected;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 use crate::stream::table::text;

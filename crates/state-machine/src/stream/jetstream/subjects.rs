@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use atoll_api::pull_op::matches;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::KeyWriter;
 use atoll_storage::Direction;
@@ -214,6 +215,12 @@ impl<'a> Lookup<'a> {
             Ok((key.slice(head..), summary))
         }))
     }
+}
+
+/// Whether one of the filters matches, or there is none.
+pub(crate) fn is_selected(filters: &[Bytes], subject: &[u8]) -> bool {
+    atoll_base::work::add(filters.len().max(1));
+    filters.is_empty() || filters.iter().any(|filter| matches(filter, subject))
 }
 
 #[cfg(test)]

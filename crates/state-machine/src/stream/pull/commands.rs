@@ -29,7 +29,7 @@ use crate::doubts::LEADER_SKEW_MS;
 use crate::metered::Meter;
 use crate::overlay::INDEX_STEP_BYTES;
 use crate::step::Step;
-use crate::stop::{Stop, check_size, refuse};
+use crate::stop::{Stop, check_count, check_size, refuse};
 use crate::stream::consumers::consumer::{Consumer, Open, SentMessage};
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::jetstream::search::{check_filters, last_search};
@@ -198,11 +198,6 @@ impl StreamState {
         let text =
             format!("consumer {} is at version {present}, not {version}", text(names.consumer));
         refuse(Code::PreconditionFailed, text)
-    }
-
-    /// Whether a message stays in the stream as long as it is open.
-    pub(crate) fn follows_consumers(&self) -> bool {
-        self.options.retention == Retention::Work || self.keep() != Keep::Limits
     }
 
     /// Whether a message that any consumer passes may be removed without a delivery.
@@ -578,12 +573,5 @@ impl StreamState {
             self.consumer_mut(names)?.replace(offset, Open::sent(due, sequence, deliveries));
         }
         Ok(())
-    }
-}
-
-pub(crate) fn check_count(what: &str, count: usize, max: usize) -> Result<(), Stop> {
-    match count <= max {
-        true => Ok(()),
-        false => refuse(Code::InvalidArgument, format!("{count} {what}, limit is {max}")),
     }
 }

@@ -15,13 +15,12 @@ use bytes::Bytes;
 
 use super::commands::Names;
 use super::read::Space;
-use super::state::is_selected;
 use crate::error::MachineError;
 use crate::knobs;
 use crate::stop::{Stop, check_size};
 use crate::stream::consumers::delay::Now;
 use crate::stream::jetstream::search::Effort;
-use crate::stream::jetstream::subjects::{Summary, literal_prefix};
+use crate::stream::jetstream::subjects::{Summary, is_selected, literal_prefix};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
 

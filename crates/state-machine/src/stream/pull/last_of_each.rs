@@ -9,10 +9,9 @@ use atoll_base::{Code, Timestamp, injected_bug};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::commands::check_count;
 use super::read::Space;
 use crate::knobs;
-use crate::stop::{Stop, refuse};
+use crate::stop::{Stop, check_count, refuse};
 use crate::stream::jetstream::search::{Effort, check_filters, last_search};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;

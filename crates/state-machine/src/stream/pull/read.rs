@@ -13,7 +13,7 @@ use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
 use super::commands::Names;
-use super::state::{PullState, is_selected};
+use super::state::PullState;
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
 use crate::knobs;
@@ -25,7 +25,7 @@ use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::delay::Now;
 use crate::stream::consumers::usage::UsageTotals;
 use crate::stream::jetstream::search::{Effort, check_filters, last_search};
-use crate::stream::jetstream::subjects::Found;
+use crate::stream::jetstream::subjects::{Found, is_selected};
 use crate::stream::messages::origin::redriven_for;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, decode_intact};

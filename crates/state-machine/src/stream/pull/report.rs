@@ -11,9 +11,9 @@ use atoll_api::pull_op::{REPORT_WAIT_MS, REPORTED_MAX};
 use atoll_api::pull_query::PullResponse;
 use atoll_base::{Timestamp, injected_bug};
 
-use super::commands::{Names, check_count};
+use super::commands::Names;
 use super::state::REPORTED;
-use crate::stop::Stop;
+use crate::stop::{Stop, check_count};
 use crate::stream::consumers::consumer::{Open, SentMessage};
 use crate::stream::consumers::delay::Now;
 use crate::stream::state::StreamState;

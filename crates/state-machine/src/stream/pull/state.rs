@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::pull_op::{PullOptions, matches};
+use atoll_api::pull_op::PullOptions;
 use atoll_api::pull_query::Activity;
 use atoll_base::Timestamp;
-use bytes::Bytes;
 
 use crate::doubts::LEADER_SKEW_MS;
 use crate::stream::consumers::backlog::Backlog;
@@ -164,10 +163,4 @@ impl PullState {
         let idle_ms = self.options.idle_ms;
         (idle_ms > 0).then(|| Timestamp(self.active_at.0.saturating_add(idle_ms)))
     }
-}
-
-/// Whether one of the filters matches, or there is none.
-pub(crate) fn is_selected(filters: &[Bytes], subject: &[u8]) -> bool {
-    atoll_base::work::add(filters.len().max(1));
-    filters.is_empty() || filters.iter().any(|filter| matches(filter, subject))
 }
