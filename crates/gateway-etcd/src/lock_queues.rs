@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use atoll_api::{Event, EventKind, KeyValue};
 use atoll_base::{Code, Failure, Revision};
+use atoll_client::observer::for_same_user;
 use atoll_client::{Keys, Watch};
 use atoll_gateway::etcd::refusal::{refused, stopped};
 use atoll_runtime::mutex::lock;
@@ -152,7 +153,7 @@ pub(super) async fn wait_result(
         let state = all.entry(name.clone()).or_insert_with(|| {
             spawn(
                 Scope::Shared("the watch of an etcd lock queue"),
-                follow(call.clone().with_timeout(TIMEOUT), name.clone()),
+                for_same_user(follow(call.clone().with_timeout(TIMEOUT), name.clone())),
             );
             LockQueue::default()
         });

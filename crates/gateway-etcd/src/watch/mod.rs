@@ -22,7 +22,7 @@ use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::refusal::{self, refused};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::{Resource, ShareGuard};
+use atoll_runtime::diagnostics::ListedWatch;
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::stub::etcdserverpb::watch_server;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -49,9 +49,6 @@ const PROGRESS_REQUESTS_MAX: usize = 1024;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
 const NO_LEADER_CHECKS_MAX: u32 = 7;
-/// How long a new watch waits for its user's share.
-const SHARE_WAIT: Duration = Duration::from_secs(5);
-const SHARE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
 
@@ -78,7 +75,6 @@ impl watch_server::Watch for Etcd {
             open: BTreeMap::new(),
             next_id: 0,
             sweep_at: 0,
-            share_deadline: None,
             progress_requests: VecDeque::new(),
         };
         spawn(Scope::Isolated, watches.serve(request.into_inner(), wants_leader));
@@ -102,8 +98,6 @@ struct Watches {
     next_id: i64,
     /// The size of `open` at which ended watches are next removed.
     sweep_at: usize,
-    /// Until when new watches wait for their share, once one has had to.
-    share_deadline: Option<Instant>,
     /// Pending progress requests. Each waits until all watches reach its revision.
     progress_requests: VecDeque<Revision>,
     /// Signals that a watch may have advanced.
@@ -116,7 +110,7 @@ struct Open {
     /// The catch-up task.
     task: Option<JoinHandle<()>>,
     call: Arc<CallContext>,
-    _listed: ShareGuard,
+    _listed: ListedWatch,
 }
 
 impl Open {
@@ -324,11 +318,6 @@ impl Watches {
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
-            // Only a watch outside the shared feed takes a place in the shard.
-            let share = match self.take_share().await {
-                Ok(share) => share,
-                Err(failure) => return self.refuse(id, failure.message).await,
-            };
             let watch = match start(&self.call, &open.params, from).await {
                 Ok(watch) => watch,
                 Err(failure) => return self.not_started(id, &failure).await,
@@ -337,29 +326,10 @@ impl Watches {
             let from = watch.from().values().next().copied().unwrap_or_default();
             open.params.position.advance(from.prev());
             let task = open.catch_up_watch().run(watch);
-            open.start_task(async move {
-                task.await;
-                drop(share);
-            });
+            open.start_task(task);
         }
         self.open.insert(id, open);
         Ok(())
-    }
-
-    /// Waits a while for the user's share: after a restart many watches resume at once, and each
-    /// needs it only until it has caught up.
-    ///
-    /// The stream does nothing else meanwhile, so all its watches share one deadline.
-    async fn take_share(&mut self) -> Result<ShareGuard, Failure> {
-        let requester = self.login.requester();
-        self.share_deadline.take_if(|end| end.elapsed() > SHARE_WAIT);
-        let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
-        loop {
-            match requester.take_share(Resource::GatewayWatches(self.keyspace.clone()), 1) {
-                Err(_) if Instant::now() < end => tokio::time::sleep(SHARE_RETRY_PAUSE).await,
-                result => return result.inspect(|_| self.share_deadline = None),
-            }
-        }
     }
 
     fn opened(&self, watch: i64, keys: Keys, request: &pb::WatchCreateRequest) -> Open {
@@ -381,7 +351,7 @@ impl Watches {
             fragment_bytes_max: request.fragment.then_some(self.bytes_max),
             task: None,
             call: self.call.clone(),
-            _listed: ShareGuard::default().listed(&self.login.remote().connection),
+            _listed: self.login.remote().connection.list_watch(),
         }
     }
 
