@@ -106,13 +106,14 @@ fn two_users_leave_buffers_to_a_third() {
         buffers.collect::<Vec<Held>>()
     };
     let mut first = fill("a");
-    assert_eq!(all.fill(&first[0], MIB), Fill::Full);
+    assert_eq!(all.fill(&first[0], MIB), Fill::High);
     assert!(all.fits(&first[0], 0, FREE_BYTES));
     let mut of_root = Held::default();
     all.assign(&mut of_root, None);
     assert_eq!(all.fill(&of_root, MIB), Fill::Low, "one user slows no other buffer");
     let (second, third) = (fill("b"), fill("c"));
     assert_eq!([first.len(), second.len(), third.len()], [230, 23, 2]);
+    assert_eq!(all.fill(&first[0], MIB), Fill::Full, "the others have made its share smaller");
 
     for held in &mut first {
         all.assign(held, None);
