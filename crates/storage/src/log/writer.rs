@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_base::{LogIndex, ShardId, Term};
+use atoll_base::{LogIndex, ShardId};
 
 use super::contents::{self, Contents};
 use super::error::{LogError, io_error, sync_error};
@@ -63,8 +63,6 @@ pub struct LogWriter {
     /// The tail when pins were last reported.
     pins_taken_at: Option<u64>,
     excess_taken: usize,
-    /// Compactions to record with the next write.
-    cuts: BTreeMap<ShardId, (LogIndex, Term)>,
     /// The end of the bytes that a failed write may have left after the tail.
     remnants_end: Option<u32>,
     rewrite: rewrite::Rewrite,
@@ -104,7 +102,6 @@ impl LogWriter {
             pins: BTreeSet::new(),
             pins_taken_at: None,
             excess_taken: 0,
-            cuts: BTreeMap::new(),
             remnants_end: None,
             rewrite: rewrite::Rewrite::default(),
             is_poisoned: false,
@@ -115,7 +112,6 @@ impl LogWriter {
     }
 
     /// Makes all records of `batches` durable, in order, with one write and one sync per segment.
-    /// Also records pending [`LogWriter::release`] calls.
     ///
     /// # Errors
     /// [`LogError::RecordTooLarge`] and [`LogError::DiskFull`] leave the log as it was (WAL-6).
@@ -133,17 +129,7 @@ impl LogWriter {
         result
     }
 
-    /// Releases the entries of `shard` below `first_kept`; `prev_term` is the term before it. Takes
-    /// effect with the next write, like a [`LogRecord::LogStart`] in a batch.
-    pub fn release(&mut self, shard: ShardId, first_kept: LogIndex, prev_term: Term) {
-        let Some(state) = self.shards.get(&shard) else { return };
-        if first_kept > state.first_kept() {
-            self.cuts.insert(shard, (first_kept, prev_term));
-        }
-    }
-
-    /// Idle-time work: records pending compactions, recycles the oldest segment if only hard states
-    /// pin it, and prepares spares.
+    /// Idle-time work: recycles the oldest segment if only hard states pin it, and prepares spares.
     ///
     /// # Errors
     /// As [`LogWriter::write`].
@@ -278,7 +264,6 @@ impl LogWriter {
         if bytes > 0 {
             self.finish_rewrite();
         }
-        self.cuts.clear();
         self.reclaim()?;
         Ok(written)
     }
@@ -306,17 +291,10 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Records that the writer adds: compactions, damage marks, and copies of the state that only
-    /// the oldest segment has (WAL-5).
+    /// Records that the writer adds: damage marks, and copies of the state that only the oldest
+    /// segment has (WAL-5).
     fn own_records(&self) -> Vec<LogRecord> {
         let mut own = Vec::new();
-        for (&shard, &(first, prev_term)) in &self.cuts {
-            // A snapshot may have superseded the compaction.
-            if self.shards.get(&shard).is_some_and(|state| first > state.first_kept()) {
-                let reason = StartReason::Cut;
-                own.push(LogRecord::LogStart { shard, first, prev_term, reason });
-            }
-        }
         own.extend(self.unmarked.iter().filter_map(|shard| self.damage_record(*shard)));
         if self.segments.len() < 2 || !self.pins.is_empty() {
             return own;
@@ -327,7 +305,6 @@ impl LogWriter {
         for (&shard, state) in &self.shards {
             if let Some((first, prev_term, segment)) = state.start
                 && segment == oldest
-                && !self.cuts.contains_key(&shard)
             {
                 let reason = StartReason::Cut;
                 own.push(LogRecord::LogStart { shard, first, prev_term, reason });

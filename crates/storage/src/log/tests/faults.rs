@@ -153,8 +153,8 @@ fn later_writes_do_not_hide_a_gap() {
     for index in 3..=20 {
         log.write(&batch(&[put(2, index, 1, &[0; 900])])).unwrap();
     }
-    log.release(ShardId(1), LogIndex(2), Term(1));
-    log.release(ShardId(2), LogIndex(20), Term(1));
+    compact(&mut log, 1, 2);
+    compact(&mut log, 2, 20);
     log.maintain().unwrap();
     log.maintain().unwrap();
     assert_eq!(log.segment_count(), 1);

@@ -59,6 +59,11 @@ fn start(shard: u64, first: u64, prev_term: u64, reason: StartReason) -> LogReco
     LogRecord::LogStart { shard: ShardId(shard), first, prev_term, reason }
 }
 
+/// Drops the entries of a shard below `first`.
+fn compact(log: &mut LogWriter, shard: u64, first: u64) {
+    log.write(&batch(&[start(shard, first, 1, StartReason::Cut)])).unwrap();
+}
+
 fn batch(records: &[LogRecord]) -> [LogBatch; 1] {
     [LogBatch { records: records.to_vec() }]
 }

@@ -15,8 +15,8 @@ fn recycled_segment_hides_its_old_records() {
     log.write(&batch(&[vote(1, 1, 1, 0), vote(2, 5, 2, 0)])).unwrap();
     for index in 1..=40 {
         log.write(&batch(&[put(1, index, 1, &[index as u8; 500])])).unwrap();
-        if index % 5 == 0 {
-            log.release(ShardId(1), LogIndex(index), Term(1));
+        if index % 5 == 0 && index < 40 {
+            compact(&mut log, 1, index);
         }
         assert!(log.segment_count() <= 3, "at index {index}: {}", log.segment_count());
     }
@@ -47,7 +47,7 @@ fn real_disk_log_recycles_and_recovers() {
         assert_eq!(last, log_generation * 100);
         for index in last + 1..=last + 100 {
             log.write(&batch(&[put(1, index, 1, &[3; 1000]), vote(1, 1, 1, index)])).unwrap();
-            log.release(ShardId(1), LogIndex(index), Term(1));
+            compact(&mut log, 1, index);
         }
         assert!(log.segment_count() <= 2);
     }
@@ -61,12 +61,12 @@ fn an_idle_shard_pins_the_oldest_segment_and_is_named() {
     for index in 1..=40 {
         log.write(&batch(&[put(1, index, 1, &[0; 900])])).unwrap();
     }
-    log.release(ShardId(1), LogIndex(40), Term(1));
+    compact(&mut log, 1, 40);
     log.maintain().unwrap();
     assert_eq!(log.take_pins(), [(ShardId(9), LogIndex(1)); 2], "two segments are in excess");
     assert_eq!(log.take_pins(), []);
     assert_eq!(log.segment_count(), 10);
-    log.release(ShardId(9), LogIndex(2), Term(1));
+    compact(&mut log, 9, 2);
     log.maintain().unwrap();
     log.maintain().unwrap();
     assert_eq!(log.segment_count(), 1, "the tail holds entry 40");
@@ -119,7 +119,7 @@ fn deferred_removals_leave_spares_that_are_used_or_removed_one_by_one() {
     for index in 1..=40 {
         log.write(&batch(&[put(1, index, 1, &[0; 900])])).unwrap();
     }
-    log.release(ShardId(1), LogIndex(40), Term(1));
+    compact(&mut log, 1, 40);
     log.maintain().unwrap();
     assert_eq!((log.segment_count(), log.surplus_spares()), (1, 8));
     for index in 41..=48 {

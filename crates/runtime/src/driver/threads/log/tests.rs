@@ -10,7 +10,7 @@ use atoll_base::{Entry, EntryKind, LaneId, LogIndex, LogWriteId, ShardId, Term};
 use atoll_node::{Input, LogWrite};
 use atoll_storage::disk::OpenMode;
 use atoll_storage::{
-    Disk, DiskFile, LogBatch, LogOptions, LogRecord, MemDisk, MemEngine, WrittenEntry,
+    Disk, DiskFile, LogBatch, LogOptions, LogRecord, MemDisk, MemEngine, StartReason, WrittenEntry,
 };
 
 use super::*;
@@ -205,7 +205,9 @@ async fn surplus_segments_are_deleted_one_at_a_time_unless_the_disk_needs_the_sp
         let records = vec![LogRecord::Entry { shard: SHARD, entry }];
         writer.write(&[LogBatch { records }]).unwrap();
     }
-    writer.release(SHARD, LogIndex(100), Term(1));
+    let (first, reason) = (LogIndex(100), StartReason::Cut);
+    let cut = LogRecord::LogStart { shard: SHARD, first, prev_term: Term(1), reason };
+    writer.write(&[LogBatch { records: vec![cut] }]).unwrap();
     writer.maintain().unwrap();
     let surplus = writer.surplus_spares();
     let mut worker = Worker::new(writer, ctx_in(folder.path()));
