@@ -24,7 +24,7 @@ use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::OpenJob;
 use crate::stream::consumers::delay::Now;
 use crate::stream::pull::read::pull_info;
-use crate::stream::records::lookup::Lookup;
+use crate::stream::records::lookup::{Lookup, offset_of};
 use crate::stream::records::record::{self, Place};
 use crate::stream::records::stored::decode_intact;
 use crate::stream::schedules::compat::for_backup;
@@ -255,7 +255,7 @@ impl StreamView {
         let span = (bound(from), bound(u64::MAX));
         for pair in scope.scan(&view, Tree::Meta, &span).take(knobs::jobs_looked_at_max() + 1) {
             let (key, value) = pair?;
-            let offset = record::offset_of(&key).unwrap_or_default();
+            let offset = offset_of(&key).unwrap_or_default();
             record::decode_open(&mut found, offset, value)
                 .map_err(|e| scope.record("stream", e))?;
         }
@@ -289,7 +289,7 @@ impl StreamView {
         let all =
             scope.scan(&view, scope.messages(), &span).map(|pair| -> Result<_, MachineError> {
                 let (key, stored) = pair?;
-                decode_intact(scope, record::offset_of(&key).unwrap_or_default(), stored)
+                decode_intact(scope, offset_of(&key).unwrap_or_default(), stored)
             });
         page(all, Message::cost)
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::error::MachineError;
 use crate::kinds;
 use crate::step::Step;
-use crate::stream::records::lookup::{Lookup, Results};
+use crate::stream::records::lookup::{Lookup, Results, offset_of};
 use crate::stream::records::record;
 use crate::stream::records::stored::read_message;
 
@@ -117,7 +117,7 @@ pub(crate) fn expected(
     let (mut all, mut summaries) = (Vec::new(), BTreeMap::new());
     for (key, stored) in messages {
         let subject = record::message_subject(stored)?;
-        let offset = record::offset_of(key).unwrap_or_default();
+        let offset = offset_of(key).unwrap_or_default();
         all.push((entry_key(name, &subject, offset).into(), Bytes::new()));
         let summary = Summary::with(summaries.get(&subject).copied(), offset);
         summaries.insert(subject, summary);
@@ -172,7 +172,7 @@ impl<'a> Lookup<'a> {
         let keys = [range.start, range.end].map(|offset| record::message_key(self.name, offset));
         Box::new(self.scan(keys, direction).map(move |pair| {
             let (key, stored) = pair?;
-            self.found(record::offset_of(&key).unwrap_or_default(), stored)
+            self.found(offset_of(&key).unwrap_or_default(), stored)
         }))
     }
 
@@ -191,7 +191,7 @@ impl<'a> Lookup<'a> {
     ) -> Results<'a, u64> {
         let keys = [range.start, range.end].map(|offset| entry_key(self.name, subject, offset));
         let entries = self.scan(keys, direction);
-        Box::new(entries.map(|pair| Ok(record::offset_of(&pair?.0).unwrap_or_default())))
+        Box::new(entries.map(|pair| Ok(offset_of(&pair?.0).unwrap_or_default())))
     }
 
     pub(crate) fn summary(self, subject: &[u8]) -> Result<Option<Summary>, MachineError> {

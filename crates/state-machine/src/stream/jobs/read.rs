@@ -16,7 +16,7 @@ use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::messages::origin::{Origin, redriven_for};
-use crate::stream::records::lookup::Lookup;
+use crate::stream::records::lookup::{Lookup, offset_of};
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::StreamState;
@@ -246,6 +246,6 @@ pub(crate) fn delays_from(
     lookup.scan(keys, Direction::Forward).map(move |pair| {
         let (key, head) = pair?;
         let delay = record::message_delay(head).map_err(|e| scope.record("message", e))?;
-        Ok((record::offset_of(&key).unwrap_or_default(), delay))
+        Ok((offset_of(&key).unwrap_or_default(), delay))
     })
 }

@@ -18,7 +18,7 @@ use crate::step::Step;
 use crate::stream::consumers::backlog::delete_dropped;
 use crate::stream::consumers::consumer::{Consumer, State};
 use crate::stream::consumers::delay::Now;
-use crate::stream::records::lookup::Lookup;
+use crate::stream::records::lookup::{Lookup, offset_of};
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::{Restore, StreamState};
@@ -341,7 +341,7 @@ pub(crate) fn remove_messages(
     for pair in step.overlay.scan(scope.messages(), borrowed(&span), Direction::Forward) {
         let (key, value) = pair.map_err(|e| scope.engine(e))?;
         oldest = record::message_stamp(&value).map_err(|e| scope.record("message", e))?;
-        first = record::offset_of(&key).unwrap_or(first);
+        first = offset_of(&key).unwrap_or(first);
         let count = stream.count().saturating_sub(removed.len() as u64);
         if *budget == 0 || !is_removable(stream, Kept { first, count, bytes }, oldest) {
             is_empty = false;
@@ -362,7 +362,7 @@ pub(crate) fn remove_messages(
     stream.gaps = stream.gaps.saturating_sub(gaps);
     (stream.first, stream.bytes) = (first, bytes);
     stream.oldest = (!is_empty).then_some(oldest);
-    for offset in removed.iter().filter_map(|key| record::offset_of(key)) {
+    for offset in removed.iter().filter_map(|key| offset_of(key)) {
         stream.unindex_name(name, offset, step)?;
     }
     for key in removed.into_iter().chain(removed_entries) {

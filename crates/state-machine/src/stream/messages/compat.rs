@@ -9,9 +9,8 @@ use atoll_base::Timestamp;
 use atoll_storage::Tree;
 use bytes::Bytes;
 
-use super::stored_ids::Published;
+use super::stored_ids::{Published, encode_message_id};
 use crate::step::Step;
-use crate::stream::records::record::encode_message_id;
 
 /// Beyond this number, the oldest ids of a stream are forgotten early.
 const IDS_MAX: usize = 100_000;

@@ -14,7 +14,7 @@ use crate::keys::{Scope, borrowed};
 use crate::overlay::with_placeholders;
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
-use crate::stream::records::lookup::Lookup;
+use crate::stream::records::lookup::{Lookup, offset_of};
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, decode_intact, offset_since, read_message};
 use crate::stream::table::not_joined;
@@ -180,7 +180,7 @@ impl StateMachine {
                 // The next page reports it.
                 break;
             }
-            let offset = record::offset_of(&key).unwrap_or_default();
+            let offset = offset_of(&key).unwrap_or_default();
             let message = self.decode(offset, value)?;
             bytes += message.cost();
             if bytes > size.bytes && !page.messages.is_empty() {
@@ -205,7 +205,7 @@ impl StateMachine {
         let pairs = view.scan(self.scope.messages(), borrowed(&span), Direction::Forward);
         with_placeholders(pairs).map(|pair| {
             let (key, stored) = pair.map_err(|e| damaged(&self.scope.engine(e)))?;
-            let offset = record::offset_of(&key).unwrap_or_default();
+            let offset = offset_of(&key).unwrap_or_default();
             match self.decode(offset, stored.clone()) {
                 Ok(message) => Ok((message, None)),
                 Err(failure) => {

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use crate::error::MachineError;
 use crate::kinds;
 use crate::step::Step;
-use crate::stream::records::lookup::Lookup;
-use crate::stream::records::record::{decode_message_id, encode_message_id, offset_of};
+use crate::stream::records::lookup::{Lookup, offset_of};
 
 /// A longer id is indexed by this much of it and a hash of all of it.
 const ID_BYTES_MAX: usize = 48;
@@ -46,6 +45,17 @@ fn queue_key(stream: &[u8], offset: u64) -> Vec<u8> {
         .u8(kinds::ID_QUEUE)
         .u64(offset)
         .finish()
+}
+
+pub(crate) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {
+    let mut w = Writer::default();
+    w.varint(at.0).raw(id);
+    w.finish()
+}
+
+pub(crate) fn decode_message_id(bytes: Bytes) -> Result<(Timestamp, Bytes), DecodeError> {
+    let mut r = Reader::new(bytes);
+    Ok((Timestamp(r.varint("stamp of an id")?), r.rest()))
 }
 
 fn encode_published((offset, at): Published) -> Vec<u8> {
@@ -138,6 +148,7 @@ mod tests {
 
     #[test]
     fn fuzz_published() {
+        atoll_fuzz::check(decode_message_id);
         atoll_fuzz::check(decode_published);
     }
 }

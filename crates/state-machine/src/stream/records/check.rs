@@ -6,7 +6,7 @@ use atoll_api::resource::Resource;
 use atoll_base::Feature;
 use bytes::Bytes;
 
-use super::lookup::Lookup;
+use super::lookup::{Lookup, offset_of};
 use super::record;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
@@ -17,6 +17,7 @@ use crate::stream::consumers::backlog;
 use crate::stream::consumers::usage::{Usage, UsageTotals};
 use crate::stream::jetstream::filter_index::FilterIndex;
 use crate::stream::jetstream::{subjects, ttl};
+use crate::stream::messages::stored_ids;
 use crate::stream::table::{StreamTable, text};
 
 impl StreamTable {
@@ -40,7 +41,7 @@ impl StreamTable {
                 put(scope.control_key(name, control.kind, &control.name), control.record.into());
             }
             for (offset, at, id) in stream.ids.compat.iter() {
-                put(scope.message_id_key(name, offset), record::encode_message_id(at, id));
+                put(scope.message_id_key(name, offset), stored_ids::encode_message_id(at, id));
             }
             for (consumer, found) in &stream.consumers {
                 usage.replace_part(
@@ -146,7 +147,7 @@ impl StreamTable {
             let length = usize::try_from(stream.count()).unwrap_or(usize::MAX);
             let own = stored.get(from..from.saturating_add(length)).unwrap_or_default();
             let is_own = |(i, (key, _)): (u64, &(Bytes, Bytes))| {
-                let offset = record::offset_of(key).unwrap_or_default();
+                let offset = offset_of(key).unwrap_or_default();
                 let end = if i == 0 { stream.first + 1 } else { stream.next };
                 offset < end && key[..] == record::message_key(name, offset)[..]
             };
@@ -161,7 +162,7 @@ impl StreamTable {
             count += length;
             // Messages from before the stream allowed a time to live have no entry.
             for (key, value) in own.iter().filter(|_| stream.allows_ttl()) {
-                let entry = ttl::entry_of(name, record::offset_of(key).unwrap_or_default(), value);
+                let entry = ttl::entry_of(name, offset_of(key).unwrap_or_default(), value);
                 if let Some((_, key)) = entry.map_err(|e| e.to_string())? {
                     expiring.remove(&key[..]);
                 }

@@ -45,3 +45,8 @@ impl<'a> Lookup<'a> {
         Box::new(pairs.map(move |pair| pair.map_err(|e| self.scope.engine(e))))
     }
 }
+
+/// The offset at the end of a message's key.
+pub(crate) fn offset_of(key: &[u8]) -> Option<u64> {
+    key.last_chunk::<8>().map(|word| u64::from_be_bytes(*word))
+}

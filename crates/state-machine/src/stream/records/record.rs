@@ -483,17 +483,6 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
     })
 }
 
-pub(crate) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {
-    let mut w = Writer::default();
-    w.varint(at.0).raw(id);
-    w.finish()
-}
-
-pub(crate) fn decode_message_id(bytes: Bytes) -> Result<(Timestamp, Bytes), DecodeError> {
-    let mut r = Reader::new(bytes);
-    Ok((Timestamp(r.varint("stamp of an id")?), r.rest()))
-}
-
 /// `at` is the message's stamp; its delay begins at `sent`, which is not later. So does its time to
 /// live, if the stream allows one.
 pub(crate) fn encode_message(
@@ -588,11 +577,6 @@ pub(crate) fn lost_message(offset: u64, appended_at: Timestamp) -> Message {
     Message { offset, appended_at, delay_ms: 0, subject, key, headers, body }
 }
 
-/// The offset at the end of a message's key.
-pub(crate) fn offset_of(key: &[u8]) -> Option<u64> {
-    key.last_chunk::<8>().map(|word| u64::from_be_bytes(*word))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -602,7 +586,7 @@ mod tests {
         atoll_fuzz::check(decode_stream);
         atoll_fuzz::check(decode_member);
         atoll_fuzz::check(message_delay);
-        atoll_fuzz::check(decode_message_id);
+
         atoll_fuzz::check(|bytes| message_stamp(&bytes));
         atoll_fuzz::check(|bytes| message_subject(&bytes));
         atoll_fuzz::check(|bytes| decode_message(1, bytes));

@@ -8,7 +8,7 @@ use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
-use super::lookup::Lookup;
+use super::lookup::{Lookup, offset_of};
 use super::record::{self, Place};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
@@ -58,7 +58,7 @@ impl StreamTable {
                 stream.controls.load(SavedControl { kind, name, record: value })?;
             }
             Place::MessageId(_, offset) => {
-                let (at, id) = record::decode_message_id(value)?;
+                let (at, id) = stored_ids::decode_message_id(value)?;
                 stream.ids.compat.insert(&id, offset, at);
             }
         }
@@ -176,7 +176,7 @@ pub(crate) fn next_message(
     let span = Scope::messages_from(stream, from);
     let pair = reads.scan(scope.messages(), borrowed(&span), Direction::Forward).next();
     let pair = pair.transpose().map_err(|e| scope.engine(e))?;
-    Ok(pair.map(|(key, stored)| (record::offset_of(&key).unwrap_or(from), stored)))
+    Ok(pair.map(|(key, stored)| (offset_of(&key).unwrap_or(from), stored)))
 }
 
 /// The offset of the first message that was appended at `since` or later.
