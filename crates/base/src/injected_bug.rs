@@ -312,6 +312,8 @@ bugs! {
     /// A cancelled operation leaves its node in a shard.
     CancelledMemberKept,
 
+    /// A primary steps down before a slow catalog has confirmed that it may rebuild its backup.
+    RebuildNeedsQuickCatalog,
     /// A slow disk takes the last backup out of the in-sync set.
     LastBackupRemoved,
     /// A disk counts as hanging although the disks of the peers are as slow.

@@ -90,7 +90,14 @@ impl RaftCore {
 
     /// Whether this primary reaches neither all required replicas nor the catalog. It has probably
     /// been replaced, and steps down so that its clients look for the successor.
+    ///
+    /// One that needs a rebuilt replica to reach its minimum stays, however slow the catalog is. It
+    /// serves nothing meanwhile, and its check for the rebuild would begin again with each term.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
+        let needs_rebuild = self.has_unconfirmed_loss() && self.in_sync_shortage().is_some();
+        if needs_rebuild && !injected_bug!(RebuildNeedsQuickCatalog) {
+            return false;
+        }
         let pending = self.primary_backup.pending.as_ref();
         let disk_wait = || match self.catalog_wait() {
             // No disk can help. Its own one would count as the quickest, and delay WATCH-7.

@@ -492,6 +492,12 @@ fn takeover_by_damaged_backup_is_caught() {
 }
 
 #[test]
+fn rebuild_that_never_begins_is_caught() {
+    let script = "primary_backup_distant_catalog.txt";
+    is_caught_by_script(script, InjectedBug::RebuildNeedsQuickCatalog, &["liveness"]);
+}
+
+#[test]
 fn read_without_backups_is_caught() {
     let script = "primary_backup_lease.txt";
     is_caught_by_script(

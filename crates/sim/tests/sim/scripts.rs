@@ -77,6 +77,7 @@ scripts! {
     power_lost_during_merges,
     power_lost_during_splits,
     primary_backup_damaged_backup,
+    primary_backup_distant_catalog,
     primary_backup_failover,
     primary_backup_lease,
     primary_backup_members,
