@@ -29,10 +29,9 @@ impl Replica {
         membership.role(node).or_else(|| self.descriptor.role_of(node)).unwrap_or(Role::Learner)
     }
 
-    /// The leader this replica reports. For the catalog's shard only while it serves data: a
-    /// witness or a rebuilding replica can't supply the catalog and may not learn of its own
-    /// removal. Nor may a learner whose promotion is described and has not reached it, or a
-    /// replica whose disk hangs.
+    /// The leader this replica reports. A replica of the catalog reports none unless it serves data
+    /// and would notice a silent leader. Its node then reads the catalog from other nodes, which is
+    /// how it learns of its own removal.
     pub(crate) fn reported_leader(&self, turn: &TurnContext) -> Option<NodeId> {
         let node = turn.config.node;
         let mut serves =
@@ -41,15 +40,16 @@ impl Replica {
         serves &= self.peer_epoch <= self.descriptor.epoch.next();
         // After a restart, the node's catalog may lack a removal that the stored descriptor has.
         serves &= self.leads() || self.descriptor.role_of(node).is_some();
+        let core = self.group.core();
+        // Only a replica that may campaign has an election timer. A voter has none while it
+        // recovers lost entries, or until its promotion has reached it.
+        let mut needs_timer = self.descriptor.role_of(node) == Some(Role::Voter) && !self.leads();
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
+            needs_timer = false;
         }
-        let core = self.group.core();
-        let is_promoted = || {
-            self.descriptor.role_of(node) == Some(Role::Voter)
-                && core.membership().role(node) == Some(Role::Learner)
-        };
-        core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && !is_promoted())
+        let notices_silence = || !needs_timer || core.can_lead();
+        core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && notices_silence())
     }
 
     /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).

@@ -434,6 +434,12 @@ fn stale_rebuilt_catalog_replica_is_caught() {
 }
 
 #[test]
+fn stale_recovering_catalog_replica_is_caught() {
+    let script = "recovering_catalog_voter_removed.txt";
+    is_caught_by_script(script, InjectedBug::CatalogHeardRebuilding, &["liveness"]);
+}
+
+#[test]
 fn a_forgotten_end_of_a_snapshot_is_caught() {
     let script = "power_lost_between_snapshot_and_log.txt";
     is_caught_by_script(script, InjectedBug::SnapshotEndForgotten, &["liveness"]);

@@ -86,6 +86,7 @@ scripts! {
     progress_while_a_disk_hangs,
     progress_while_a_node_is_cut_off,
     read_errors_pass,
+    recovering_catalog_voter_removed,
     regions_home_cut_off,
     regions_home_leads_again,
     regions_jitter,
