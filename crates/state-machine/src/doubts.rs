@@ -36,6 +36,8 @@ pub(crate) struct Doubts {
     periods: [Option<Period>; PERIODS_MAX],
     /// The true time of the first stamp that may be ahead, if it is ahead.
     ahead_from: Option<Timestamp>,
+    /// How far the last stamp may be ahead. It is 0 before format 7.
+    ahead_by_ms: u64,
     /// The leader has changed since the last stamp that may be ahead.
     has_new_leader: bool,
     /// The leader has said that its stamps may be behind.
@@ -69,9 +71,11 @@ impl Doubts {
         shard_time: Timestamp,
     ) -> Option<Timestamp> {
         // The clocks may have gone back during an outage. If that was about as long as their jump, only
-        // a new leader that knows of no jump shows it.
+        // a new leader that has missed the jump shows it.
         let has_paused = stamp.0.saturating_sub(shard_time.0) > TIME_AHEAD_MAX_MS;
-        let is_unaware = std::mem::take(&mut self.has_new_leader) && dispute.earlier_ms == 0;
+        let missed_ms = std::mem::take(&mut self.ahead_by_ms).saturating_sub(dispute.earlier_ms);
+        let is_unaware = std::mem::take(&mut self.has_new_leader)
+            && (dispute.earlier_ms == 0 || missed_ms > LEADER_SKEW_MS);
         if let Some(from) =
             self.ahead_from.filter(|from| *from < shard_time && (has_paused || is_unaware))
         {
@@ -114,6 +118,14 @@ impl Doubts {
             self.watch_setback(from, stamp, by_ms);
         }
         setback_from
+    }
+
+    /// Remembers the dispute of the entry that [`Self::on_entry`] has just taken. A new leader may
+    /// know of one jump, and still have missed another.
+    pub(crate) fn remember(&mut self, dispute: TimeDispute) {
+        if !injected_bug!(EarlierJumpForgotten) {
+            self.ahead_by_ms = dispute.earlier_ms;
+        }
     }
 
     pub(crate) fn on_new_term(&mut self) {
@@ -195,6 +207,7 @@ impl Doubts {
     /// Takes over the suspicions of a shard that is merged into this one.
     pub(crate) fn absorb_suspicions(&mut self, right: &Self) {
         self.ahead_from = self.ahead_from.into_iter().chain(right.ahead_from).min();
+        self.ahead_by_ms = self.ahead_by_ms.max(right.ahead_by_ms);
         let earlier =
             |own: Option<Behind>, other| own.into_iter().chain(other).min_by_key(|it| it.from);
         self.disputed = earlier(self.disputed, right.disputed);
@@ -227,8 +240,10 @@ impl Doubts {
     }
 
     pub(crate) fn encode_suspicions(&self, w: &mut Writer) {
+        let new_leader = u8::from(self.has_new_leader);
         match self.ahead_from {
-            Some(time) => w.u8(1 + u8::from(self.has_new_leader)).varint(time.0),
+            Some(time) if self.ahead_by_ms == 0 => w.u8(1 + new_leader).varint(time.0),
+            Some(time) => w.u8(3 + new_leader).varint(time.0).varint(self.ahead_by_ms),
             None => w.u8(0),
         };
         for behind in self.behind() {
@@ -252,9 +267,12 @@ impl Doubts {
 
     pub(crate) fn decode_suspicions(&mut self, r: &mut Reader) -> Result<(), DecodeError> {
         let what = "dates that may be ahead";
-        if let Some(has_new_leader) = r.one_of(what, &[None, Some(false), Some(true)])? {
+        if let kind @ 1.. = r.one_of(what, &[0, 1, 2, 3, 4])? {
             self.ahead_from = Some(Timestamp(r.varint(what)?));
-            self.has_new_leader = has_new_leader;
+            self.has_new_leader = matches!(kind, 2 | 4);
+            if kind > 2 {
+                self.ahead_by_ms = r.varint(what)?;
+            }
         }
         for behind in [&mut self.disputed, &mut self.setback, &mut self.earlier_setback] {
             *behind = r.optional("dates that may be behind", |r, what| {
@@ -348,6 +366,26 @@ mod tests {
         assert_eq!(periods_after(&[40, 44, 40, 44, 104]), [(40, 104)]);
         let slowly: Vec<u64> = [40, 44, 40].into_iter().chain((41..90).step_by(2)).collect();
         assert_eq!(periods_after(&[&slowly[..], &[150]].concat()), [(40, 150)]);
+    }
+
+    #[test]
+    fn new_leader_that_has_missed_a_second_jump_leaves_a_period_in_doubt() {
+        let ahead = |earlier_ms| TimeDispute { earlier_ms, ..TimeDispute::default() };
+        let last = Timestamp(2 * HOUR + 12_000);
+        let mut doubts = Doubts::default();
+        doubts.on_entry(last, ahead(HOUR + 12_000), last);
+        doubts.remember(ahead(HOUR + 12_000));
+        doubts.on_new_term();
+        let mut w = Writer::new();
+        doubts.encode_suspicions(&mut w);
+        let mut stored = Doubts::default();
+        stored.decode_suspicions(&mut Reader::new(w.finish().into())).unwrap();
+        assert_eq!(stored, doubts);
+        // After an outage as long as the second jump, the stamps don't go back.
+        stored.on_entry(last, ahead(HOUR), last);
+        assert_eq!(stored.periods().count(), 1);
+        doubts.on_entry(last, ahead(HOUR + 11_000), last);
+        assert_eq!(doubts.periods().count(), 0);
     }
 
     #[test]

@@ -48,7 +48,7 @@
 //! Faults: `crash WHO [losing bit\|stretch\|engine]`, `rot WHO`, `lose-values WHO`, `fail-reads WHO`,
 //! `blackout`, `pause WHO`, `isolate WHO`, `mute WHO`, `deafen WHO`, `stall WHO by T`, `hang WHO`, `slow WHO by T`,
 //! `fill WHO`, `fail-sync WHO`, `transfer shard S to node N`, `part N,N`, `storm`,
-//! `set-back-clocks by T` and `advance-clocks by T` (those of a majority). WHO is `node N`,
+//! `set-back-clocks by T` and `advance-clocks by T` (those of a majority), and `sleep by T` (all nodes). WHO is `node N`,
 //! `leader of shard S`, or `actor`: the node that triggered the fault. Shard 1 is the catalog's.
 
 mod reader;

@@ -263,12 +263,17 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
             let by_ms = if name == "advance-clocks" { ms } else { -ms };
             (FaultKind::WrongMajority, Fault::WrongMajority { by_ms, restarts: false })
         }
+        "sleep" => {
+            words.expect("by")?;
+            let ms = i64::from(u32::try_from(words.duration()?.as_millis()).unwrap_or(u32::MAX));
+            (FaultKind::Sleep, Fault::Sleep { ms })
+        }
         "storm" => (FaultKind::Storm, Fault::Storm),
         other => {
             return Err(format!(
                 "`{other}` is not a fault; known: crash, rot, blackout, pause, isolate, mute, \
                  deafen, stall, hang, slow, fill, fail-sync, transfer, part, storm, cut, lose, \
-                 set-back-clocks, advance-clocks"
+                 set-back-clocks, advance-clocks, sleep"
             ));
         }
     })

@@ -66,6 +66,7 @@ scripts! {
     filled_node_becomes_a_witness,
     first_snapshot_with_a_full_disk,
     keyspace_dropped_and_power_lost,
+    leader_misses_a_second_jump,
     load_and_bytes_balanced,
     log_damaged_before_its_replica_starts,
     log_damaged_twice,

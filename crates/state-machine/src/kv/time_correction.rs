@@ -42,6 +42,9 @@ impl KvBatch<'_> {
             misdated.for_each(|time| *time = stamp);
             self.retention.store(&self.scope, &mut self.overlay);
         }
+        if self.counters.rules.has(Feature::Format7Rules) {
+            self.state.doubts.remember(dispute);
+        }
     }
 
     /// The earliest that the true time of the entry may be.

@@ -23,6 +23,12 @@ fn read_between_two_jumps_ahead_is_caught() {
 }
 
 #[test]
+fn read_at_a_leader_that_has_missed_a_jump_is_caught() {
+    let script = "leader_misses_a_second_jump.txt";
+    is_caught_by_script(script, InjectedBug::EarlierJumpForgotten, &["true time"]);
+}
+
+#[test]
 fn schedule_that_stops_after_a_wrong_clock_is_caught() {
     let checker = "liveness: the stream with controls";
     is_caught_among(
