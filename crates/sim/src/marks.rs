@@ -234,6 +234,7 @@ pub const ALL: &[&str] = &[
     "exempt: a rate was checked only until most clocks jumped",
     "exempt: a record was stored again by an import",
     "exempt: a replica that was being deleted has a gap",
+    "exempt: a restarted child had its log and no state",
     "exempt: a schedule may have gone to other times",
     "exempt: a schedule may wait after nodes believed a wrong time",
     "exempt: a shard forgot a session",

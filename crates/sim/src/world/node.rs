@@ -243,7 +243,10 @@ impl SimNode {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            let described = observer.catalog.shard(shard).map(|it| &it.record.descriptor);
+            let is_child = described.is_some_and(|it| it.parent.is_some());
+            let trouble = lane.trouble(shard).unwrap_or_default();
+            observer.cuts.check(self.id, shard, is_child, &trouble)?;
         }
         Ok(())
     }

@@ -56,6 +56,7 @@ scripts! {
     all_protocols_balanced,
     automatic_splits_and_merges,
     backup_lost_during_a_split,
+    child_lost_and_split_skipped,
     clocks_ahead_twice,
     clocks_behind_until_a_correction,
     damaged_catalog_voter_removed,
