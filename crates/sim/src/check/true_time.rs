@@ -130,7 +130,12 @@ impl TrueTime {
 
     /// Whether the time that nodes use may have jumped.
     pub(crate) fn has_jumped(&self) -> bool {
-        self.was_majority_wrong || self.is_unknown || self.has_slept()
+        self.may_have_been_wrong() || self.has_slept()
+    }
+
+    /// Whether a node may have used a wrong time.
+    pub(crate) fn may_have_been_wrong(&self) -> bool {
+        self.was_majority_wrong || self.is_unknown
     }
 
     /// Whether the nodes have slept for this long, or one has started with a wrong time.

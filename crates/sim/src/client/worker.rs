@@ -104,6 +104,8 @@ pub(crate) struct StreamUsers {
     late_job: Option<u64>,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
+    /// Its consumer at the last audit.
+    audited: Option<ConsumerInfo>,
     is_read: bool,
     /// The partitions that are read to their end.
     done: usize,
@@ -132,6 +134,7 @@ impl StreamUsers {
             late_job: None,
             members: (0..slots).map(|_| Member::default()).collect(),
             is_settled: false,
+            audited: None,
             is_read: false,
             done: 0,
         }
@@ -264,7 +267,7 @@ impl StreamUsers {
         let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
         let stream = self.stream(self.done);
         if let Some(offset) = self.late_job.take() {
-            // Allowed by docs/streams.md: "or are wrong when all nodes start, messages are delivered and removed early or late"
+            // Allowed by docs/design/clocks.md: "Formats 1 and 2 did not record when a delay began, so their delays end late instead of beginning again"
             atoll_base::cov_mark!("exempt: a wrong clock had delayed a job of an old format");
             let op = QueueOp::RunNow(QueuedJobId::new(None, offset));
             let body = Self::stream_command(StreamOp::Queue { stream, op });
@@ -440,9 +443,10 @@ impl StreamUsers {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
                 ctx.record.time.is_awaited |=
                     status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
-                if ctx.record.time.is_unknown && ctx.has(Feature::QueuedJobs) {
+                if ctx.record.time.may_have_been_wrong() && ctx.has(Feature::QueuedJobs) {
                     self.late_job = status.info.consumers.first().and_then(|it| self.old_job(it));
                 }
+                self.audited = status.info.consumers.first().cloned();
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {
                     let open = consumer.held + consumer.paused + consumer.spent + consumer.delayed;
@@ -537,7 +541,7 @@ impl Caller for StreamUsers {
     /// When closing, it publishes nothing more and works until every message is settled.
     fn pending_work(&self) -> Option<String> {
         let (shard, settled) = (self.shards.get(self.done)?, self.is_settled);
-        Some(format!("the stream of shard {shard}: all settled: {settled}"))
+        Some(format!("the stream of shard {shard}: all settled: {settled}, {:?}", self.audited))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<(usize, Job)>, ctx: &mut ClientContext<'_>) {
