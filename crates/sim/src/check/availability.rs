@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Epoch, InSyncRecord, NodeId, ShardId, Term, Time, cov_mark};
+use atoll_base::{Epoch, InSyncRecord, LogIndex, NodeId, ShardId, Term, Time, cov_mark};
 use atoll_cluster::report::has_silent_nodes;
 use atoll_cluster::{Catalog, ReplicaStatus};
 use atoll_raft::quorum::majority;
@@ -58,8 +58,8 @@ pub(crate) struct Group<'a> {
     /// a replica yet.
     pub(crate) described: Vec<NodeId>,
     pub(crate) in_sync: Option<&'a InSyncRecord>,
-    /// The newest committed configuration. Only the failed node may have it.
-    pub(crate) committed: Option<&'a Membership>,
+    /// The newest committed configuration, with its index. Only the failed node may have it.
+    pub(crate) committed: Option<(LogIndex, &'a Membership)>,
 }
 
 impl Availability {
@@ -93,9 +93,13 @@ impl Availability {
         let (current, index) = (core.membership(), core.membership_index());
         // All replicas that work may have missed their removal, if that preceded the failure.
         let epoch_before = self.before_failure.get(&group.shard).map(|(_, epoch)| *epoch);
-        let is_missed =
-            |it: &&Membership| current.epoch < it.epoch && Some(it.epoch) <= epoch_before;
-        if group.committed.filter(is_missed).is_some_and(|it| !group.can_serve(it)) {
+        // One descriptor leads to several configurations, which all have its epoch.
+        let is_missed = |(at, it): &(LogIndex, &Membership)| {
+            (current.epoch, index) < (it.epoch, *at)
+                && it.epoch > Epoch::ZERO
+                && Some(it.epoch) <= epoch_before
+        };
+        if group.committed.filter(is_missed).is_some_and(|(_, it)| !group.can_serve(it)) {
             // Allowed by docs/design/membership.md: "A node that fails after it has acknowledged the probe can stop a shard"
             cov_mark!("exempt: a change of voters needs a node that failed after its probe");
             return false;

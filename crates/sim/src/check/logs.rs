@@ -485,12 +485,13 @@ impl Logs {
         (!has && !self.dropped.contains(&shard)).then_some(*index)
     }
 
-    /// The newest configuration known to be committed, unless the shard still has its first one.
+    /// The newest configuration known to be committed, with its index, unless the shard still has its
+    /// first one.
     #[must_use]
-    pub fn committed_membership(&self, shard: ShardId) -> Option<&Membership> {
+    pub fn committed_membership(&self, shard: ShardId) -> Option<(LogIndex, &Membership)> {
         let mut all = self.memberships.get(&shard)?.iter().rev();
         all.find(|((index, term), _)| self.committed_term(shard, *index) == Some(*term))
-            .map(|(_, membership)| membership)
+            .map(|((index, _), membership)| (*index, membership))
     }
 
     /// The newest index known to be committed.
