@@ -377,6 +377,8 @@ features! {
         CommitsWithoutDecision = "commits without a decision",
         /// A backoff begins at the earlier of two possible times.
         EarlyBackoffs = "backoffs from the earlier time",
+        /// A shard remembers how far its last stamp may be ahead.
+        DistanceOfDoubts = "records of how far dates may be ahead",
         /// The cleanup defers the retries that earlier rules have left to the leader's timers.
         DeferredOldRetries = "deferred retries",
         /// A pull consumer records the times of its last delivery and its last acknowledgement.

@@ -111,7 +111,7 @@ bugs! {
     DeleteStepRemovesConcurrent,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
-    /// A rebuilding catalog replica reports its leader as if it could supply the catalog.
+    /// A catalog replica that can't campaign reports its leader as if it would notice its silence.
     CatalogHeardRebuilding,
     /// The last snapshot's index is ignored when the log does not continue from it.
     SnapshotEndForgotten,
@@ -296,7 +296,7 @@ bugs! {
     DisputedTimeUsed,
     /// After clocks were behind, the past is read at dates that they have written or overwritten.
     OverwrittenDatesRead,
-    /// After two jumps ahead, a shard that has missed the return between them is read at the first.
+    /// After two jumps ahead, a shard is read although it or its new leader has missed a return.
     EarlierJumpForgotten,
     /// A schedule publishes nothing after a clock was wrong.
     ScheduleStopsAfterWrongClock,

@@ -42,7 +42,7 @@ impl KvBatch<'_> {
             misdated.for_each(|time| *time = stamp);
             self.retention.store(&self.scope, &mut self.overlay);
         }
-        if self.counters.rules.has(Feature::Format7Rules) {
+        if self.counters.rules.has(Feature::DistanceOfDoubts) {
             self.state.doubts.remember(dispute);
         }
     }
