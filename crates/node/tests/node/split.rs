@@ -1,6 +1,9 @@
 //! Shards that split and merge, under faults.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::rc::Rc;
 
 use atoll_api::{Command, KeyEnd, LeaseOp, Op};
 use atoll_base::{Code, Epoch, LeaseId, NodeId, Revision, ShardId, Time};
@@ -11,6 +14,7 @@ use atoll_cluster::{
 };
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
+use atoll_replica::PeerBody;
 use atoll_state_machine::StateMachine;
 use atoll_storage::MemDisk;
 use bytes::{Buf, Bytes};
@@ -280,6 +284,31 @@ fn voter_beside_a_witness_gives_up_a_missed_split_once_another_copy_is_up() {
     assert!(cluster.nodes[&NodeId(3)].lane.state_machine(DATA).is_some());
     cluster.report_up(NodeId(3), NodeId(1));
     assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
+}
+
+#[test]
+fn snapshot_from_before_a_split_is_replaced_although_its_first_chunk_is_pulled() {
+    let mut cluster = with_short_logs();
+    cluster.crash(NodeId(3));
+    cluster.put(DATA, "a", "a");
+    cluster.run(30 * SECOND);
+    let pulled = Rc::new(RefCell::new(BTreeSet::new()));
+    let seen = pulled.clone();
+    // To the leader, node 3 looks like a replica that refuses the snapshot's range.
+    cluster.loses = Box::new(move |_, _, message| {
+        if let PeerBody::SnapshotPull { index, .. } = message.body
+            && message.shard == DATA
+        {
+            seen.borrow_mut().insert(index);
+        }
+        matches!(message.body, PeerBody::SnapshotChunk { .. }) && message.shard == DATA
+    });
+    cluster.start(NodeId(3));
+    cluster.run(2 * SECOND);
+    assert_eq!(pulled.borrow().len(), 1);
+    split(&mut cluster);
+    cluster.run(3 * SECOND);
+    assert_eq!(pulled.borrow().len(), 2, "only a new snapshot has the shard's present range");
 }
 
 #[test]

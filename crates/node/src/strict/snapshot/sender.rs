@@ -255,8 +255,11 @@ impl Replica {
             let is_needless = !out.has_begun() && follower.is_some_and(follows_log);
             // The follower may never be able to take keys that the shard has lost since.
             let may_fit = out.range == self.held.range || out.window.is_past(&0);
-            let idle_max = if may_fit { out.silence_max() } else { ANNOUNCE_AGAIN };
-            let is_idle = turn.now.since(out.used_at) > idle_max;
+            let is_idle = match may_fit {
+                true => turn.now.since(out.used_at) > out.silence_max(),
+                // Its repeated pulls of the first chunk are no progress.
+                false => turn.now.since(out.announced_at) > ANNOUNCE_AGAIN,
+            };
             let is_stuck = out.used_at.since(out.window.progress_at) > CHUNK_TIME_MAX;
             // Further offers would keep a removed replica from noticing that it has no leader.
             let is_removed = follower.is_none() && !core.membership().contains(*to);
