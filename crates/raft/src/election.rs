@@ -88,9 +88,9 @@ impl RaftCore {
     fn stop_leading(&mut self, t: &mut StepContext<'_>, leader: Option<NodeId>) {
         self.fail_reads(t, leader);
         self.wake_all(t);
+        self.forget_backups();
         self.progress.clear();
         self.future_witnesses.clear();
-        self.forget_backups();
         self.proposed.clear();
         self.proposed_bytes = 0;
         self.transfer = None;

@@ -175,6 +175,8 @@ pub(crate) struct PrimaryBackup {
     pub(crate) requests: u64,
     /// The number of the last one that succeeded.
     pub(crate) succeeded: u64,
+    /// This replica's last terms in a row that have ended while a backup waited for its rebuild.
+    pub(crate) unproved_terms: u8,
 }
 
 /// A request whose outcome is unknown.

@@ -22,6 +22,8 @@ use crate::state::Health;
 
 /// Election timeouts in which a backup must respond, and must acknowledge an entry.
 const FAILURE_TIMEOUTS: u32 = 2;
+/// How often the time for the proof of a rebuild is doubled at most.
+const DOUBLINGS_MAX: u8 = 5;
 
 impl RaftCore {
     /// On a primary with too few working in-sync replicas to serve: how many it has and needs.
@@ -91,20 +93,18 @@ impl RaftCore {
     /// Whether this primary reaches neither all required replicas nor the catalog. It has probably
     /// been replaced, and steps down so that its clients look for the successor.
     ///
-    /// One that needs a rebuilt replica to reach its minimum stays, however slow the catalog is. It
-    /// serves nothing meanwhile, and its check for the rebuild would begin again with each term.
+    /// The proof for a rebuild begins again with each term. So that it also succeeds with a slow
+    /// catalog, each term that has ended without it doubles the time for the next.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
-        let needs_rebuild = self.has_unconfirmed_loss() && self.in_sync_shortage().is_some();
-        if needs_rebuild && !injected_bug!(RebuildNeedsQuickCatalog) {
-            return false;
-        }
+        let has_backoff = self.has_unconfirmed_loss() && !injected_bug!(RebuildNeedsQuickCatalog);
+        let doublings = if has_backoff { self.primary_backup.unproved_terms } else { 0 };
         let pending = self.primary_backup.pending.as_ref();
         let disk_wait = || match self.catalog_wait() {
             // No disk can help. Its own one would count as the quickest, and delay WATCH-7.
             None if self.required().any(|node| self.down.contains(&node)) => Duration::ZERO,
             catalog_wait => self.disk_wait().max(catalog_wait.unwrap_or_default()),
         };
-        let timeout = || self.failure_timeout() + disk_wait();
+        let timeout = || self.failure_timeout() * (1 << doublings.min(DOUBLINGS_MAX)) + disk_wait();
         pending.is_some_and(|it| now >= it.since.after(timeout()))
             && self.required().any(|node| self.health(node) == Health::Failed)
     }
@@ -160,8 +160,11 @@ impl RaftCore {
     /// Drops the primary's state on step-down. A request of its term that succeeds late is
     /// harmless: nothing was committed without the replicas that it adds.
     pub(crate) fn forget_backups(&mut self) {
-        self.primary_backup.backups.clear();
-        self.primary_backup.pending = None;
+        let is_unproved = self.has_unconfirmed_loss();
+        let state = &mut self.primary_backup;
+        state.unproved_terms = if is_unproved { state.unproved_terms.saturating_add(1) } else { 0 };
+        state.backups.clear();
+        state.pending = None;
     }
 
     fn check_backups(&mut self, now: Time) {

@@ -95,6 +95,9 @@ impl RaftCore {
             self.log_loss = LogLoss::None;
         }
         if self.role == CoreRole::Leader && term == self.term {
+            if is_own {
+                self.primary_backup.unproved_terms = 0;
+            }
             return self.on_set_changed(t);
         }
         // PRIMARY-2: a record that names this node may be the work of an earlier run, which may
