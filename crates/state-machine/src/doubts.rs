@@ -77,9 +77,9 @@ impl Doubts {
         // The clocks may have gone back during an outage. If that was about as long as their jump, only
         // a new leader that has missed the jump shows it.
         let has_paused = stamp.0.saturating_sub(shard_time.0) > TIME_AHEAD_MAX_MS;
-        let missed_ms = std::mem::take(&mut self.ahead_by_ms).saturating_sub(dispute.earlier_ms);
         let is_unaware = std::mem::take(&mut self.has_new_leader)
-            && (dispute.earlier_ms == 0 || missed_ms > LEADER_SKEW_MS);
+            && (dispute.earlier_ms == 0 || self.missed_by(dispute.earlier_ms).is_some());
+        self.ahead_by_ms = 0;
         if let Some(from) =
             self.ahead_from.filter(|from| *from < shard_time && (has_paused || is_unaware))
         {
@@ -130,6 +130,12 @@ impl Doubts {
         if !injected_bug!(EarlierJumpForgotten) {
             self.ahead_by_ms = dispute.earlier_ms;
         }
+    }
+
+    /// The time from which dates may be ahead, if a leader whose stamps may be `earlier_ms` ahead has
+    /// missed a jump.
+    pub(crate) fn missed_by(&self, earlier_ms: u64) -> Option<Timestamp> {
+        self.ahead_from.filter(|_| self.ahead_by_ms.saturating_sub(earlier_ms) > LEADER_SKEW_MS)
     }
 
     pub(crate) fn on_new_term(&mut self) {
@@ -386,7 +392,7 @@ mod tests {
         doubts.on_entry(last, ahead(HOUR + 12_000), last);
         doubts.remember(ahead(HOUR + 12_000));
         doubts.on_new_term();
-        let mut w = Writer::new();
+        let mut w = Writer::default();
         doubts.encode_suspicions(&mut w);
         let mut stored = Doubts::default();
         stored.decode_suspicions(&mut Reader::new(w.finish().into())).unwrap();

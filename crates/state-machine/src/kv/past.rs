@@ -108,6 +108,10 @@ impl KvBatch<'_> {
             self.observe_commit(right.state.time());
             self.state.earliest = self.state.earliest.max(right.earliest_time());
             right.state.doubts.periods().for_each(|period| self.add_doubt(period));
+            // This shard's leader may have missed a jump by which the right one has dated changes.
+            if let Some(from) = right.state.doubts.missed_by(self.earlier_ms) {
+                self.add_doubt(Period { from, until: right.state.time() });
+            }
             self.state.doubts.absorb_suspicions(&right.state.doubts);
         }
         self.forget_compacted_times()
