@@ -41,14 +41,11 @@ impl Replica {
         // After a restart, the node's catalog may lack a removal that the stored descriptor has.
         serves &= self.leads() || self.descriptor.role_of(node).is_some();
         let core = self.group.core();
-        // Only a replica that may campaign has an election timer. A voter has none while it
-        // recovers lost entries, or until its promotion has reached it.
-        let mut needs_timer = self.descriptor.role_of(node) == Some(Role::Voter) && !self.leads();
-        if injected_bug!(CatalogHeardRebuilding) {
-            serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
-            needs_timer = false;
-        }
-        let notices_silence = || !needs_timer || core.can_lead();
+        // Only a replica that may campaign has an election timer: no learner, and no voter that is
+        // recovering lost entries.
+        let is_buggy = injected_bug!(CatalogHeardRebuilding);
+        serves |= is_buggy && matches!(self.condition, ReplicaState::Rebuilding { .. });
+        let notices_silence = || self.leads() || core.can_lead() || is_buggy;
         core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && notices_silence())
     }
 
