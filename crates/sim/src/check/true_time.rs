@@ -35,6 +35,7 @@ pub(crate) struct TrueTime {
     small_error_ms: u64,
     pub(crate) is_majority_wrong: bool,
     was_majority_wrong: bool,
+    was_majority_ahead: bool,
     /// The earliest time to which most clocks have gone back.
     setback_to_ms: Option<u64>,
     /// Whether a node has taken a wrong time when it started.
@@ -118,6 +119,7 @@ impl TrueTime {
         self.small_error_ms = self.small_error_ms.max(small_ms);
         self.is_majority_wrong = shared_error_ms.is_some();
         self.was_majority_wrong |= self.is_majority_wrong;
+        self.was_majority_ahead |= shared_error_ms > Some(0);
         let behind_ms = shared_error_ms.filter(|it| *it < 0);
         let shown_ms = behind_ms.map(|it| self.at(now).saturating_add_signed(it));
         self.setback_to_ms = self.setback_to_ms.into_iter().chain(shown_ms).min();
@@ -130,12 +132,12 @@ impl TrueTime {
 
     /// Whether the time that nodes use may have jumped.
     pub(crate) fn has_jumped(&self) -> bool {
-        self.may_have_been_wrong() || self.has_slept()
+        self.was_majority_wrong || self.is_unknown || self.has_slept()
     }
 
-    /// Whether a node may have used a wrong time.
-    pub(crate) fn may_have_been_wrong(&self) -> bool {
-        self.was_majority_wrong || self.is_unknown
+    /// Whether a node may have used a time in the future.
+    pub(crate) fn may_have_been_ahead(&self) -> bool {
+        self.was_majority_ahead || self.is_unknown
     }
 
     /// Whether the nodes have slept for this long, or one has started with a wrong time.

@@ -443,7 +443,7 @@ impl StreamUsers {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
                 ctx.record.time.is_awaited |=
                     status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
-                if ctx.record.time.may_have_been_wrong() && ctx.has(Feature::QueuedJobs) {
+                if ctx.record.time.may_have_been_ahead() && ctx.has(Feature::QueuedJobs) {
                     self.late_job = status.info.consumers.first().and_then(|it| self.old_job(it));
                 }
                 self.audited = status.info.consumers.first().cloned();
