@@ -3,7 +3,8 @@
 //! Between processes a refusal travels as data beside its failure ([`Refusal::encode`]), so the
 //! receiver does not depend on the sender's wording. Within a process it is held in the text, because
 //! the released [`Failure`] can't get a field. This module both writes and recognizes these texts,
-//! and no other module reads a failure's text.
+//! and no other module reads a failure's text. The field is left out, and the text decides, if a
+//! caller has wrapped the text, if a name in it is ambiguous, or if a status is too long for both.
 //!
 //! Clients and nodes up to 0.4.0 know only the codes and texts below: never change one.
 //!

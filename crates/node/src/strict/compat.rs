@@ -1,4 +1,5 @@
-//! What a request needs while its cluster has an older format, or has just left one.
+//! What a request needs while its cluster has an older format, or its shard has older rules, as a
+//! new shard has too.
 //!
 //! The removal of a field can go once every supported format has its feature.
 

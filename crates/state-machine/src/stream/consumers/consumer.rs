@@ -46,7 +46,8 @@ pub(crate) enum State {
     /// It is assigned to a worker.
     Held { token: Token, place: u64 },
     /// The delivery with this token has failed, and a timer of the leader ends the pause. A message with
-    /// tries left is deferred at once, so it stays in this state only before format 6.
+    /// tries left is deferred at once, so it stays in this state only after its last try, or if it
+    /// has failed before format 6.
     Retrying { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,

@@ -1,7 +1,7 @@
 //! Schedules by the rules of format 5. They are in memory, and each has a control and a timer of its own.
 //!
 //! In a shard with newer rules, such a schedule moves into the index when it next changes or advances.
-//! This module can go once no supported log or backup has one.
+//! A backup of any format saves its schedules in this form.
 
 use std::collections::BTreeMap;
 

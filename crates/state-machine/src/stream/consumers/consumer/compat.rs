@@ -7,7 +7,7 @@
 //! | 6 | The pause before a retry is a timer of the leader, and not a due time. |
 //!
 //! Messages that those rules have opened stay in memory until they are settled or fail. They precede all
-//! deferred messages of their key. This module can go once no supported log has such rules.
+//! deferred messages of their key. A restore also brings such messages.
 
 use atoll_api::Retention;
 use atoll_base::Feature;
