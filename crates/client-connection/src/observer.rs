@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Failure, ShardId};
+use atoll_cluster::call::is_beyond_share;
 use atoll_cluster::{RequestBody, ResponseBody};
 pub use atoll_wire::v1::StageTimes;
 
@@ -197,8 +198,17 @@ pub fn user_with_share() -> Option<Arc<str>> {
     current()?.user_with_share()
 }
 
+/// Whether a watch that has not started yet ends with this failure. A gateway leaves it to its client
+/// to wait for a share, because the retries of all users have one budget.
+pub fn ends_new_watch(failure: &Failure) -> bool {
+    is_beyond_share(failure) && user_with_share().is_some()
+}
+
 /// Returns [`Observer::take_share`] of the current task's observer.
-pub(crate) fn take_share(shard: ShardId, body: &RequestBody) -> Result<HeldBytes, Failure> {
+///
+/// # Errors
+/// `Overloaded` if the request would exceed the user's share.
+pub fn take_share(shard: ShardId, body: &RequestBody) -> Result<HeldBytes, Failure> {
     current().map_or_else(|| Ok(HeldBytes::default()), |it| it.take_share(shard, body))
 }
 

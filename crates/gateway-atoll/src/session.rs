@@ -40,7 +40,9 @@ use atoll_gateway::streaming::Answers;
 use atoll_runtime::diagnostics::{ListedWatch, Requester, Role};
 use atoll_runtime::driver::{Batch, NodeContext, WatchCredit, member_of, observe};
 use atoll_runtime::mutex::lock;
-use atoll_runtime::shares::{CallerMemory, Held, Holder, Pool, Resource, ResponseMemory};
+use atoll_runtime::shares::{
+    CallerMemory, GATEWAY_CALLS_MAX, Held, Holder, Pool, Resource, ResponseMemory,
+};
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::call::{decode_call, encode_answer};
 use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
@@ -373,7 +375,9 @@ impl Session {
         let (id, shard) = (request.id, request.shard);
         if request.body.may_wait() {
             let mut long = lock(&self.long);
-            if long.waits.len() >= self.in_flight_max {
+            // Another node waits for all of its users, and one of them must not use up its session.
+            let of_node = if self.is_member && requester.is_none() { GATEWAY_CALLS_MAX } else { 0 };
+            if long.waits.len() >= self.in_flight_max.max(of_node) {
                 return Err(self.too_many("calls waiting for locks and messages"));
             }
             long.waits.insert(id, take_share()?);

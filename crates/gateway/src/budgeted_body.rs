@@ -168,9 +168,7 @@ mod tests {
         for chunk in [1, 3, 16 << 10, stream.len()] {
             let node = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
             let budget = CallerBudget { node, holder: Holder::Rest };
-            // One message fits into a pool, and a second takes its extra place.
-            let is_free =
-                |pool| [(); 2].map(|()| budget.reserve(pool, BYTES)).iter().all(Result::is_ok);
+            let is_free = |pool| budget.reserve(pool, BYTES).is_ok();
             let call = CallReservation::default();
             let mut body = BudgetedBody::new((), budget.clone(), &call, None);
             stream.chunks(chunk).for_each(|data| body.on_data(data).unwrap());

@@ -5,7 +5,8 @@
 //!
 //! Memory is also shared among keyspaces, because all calls to a keyspace without a majority stall
 //! together. The rule then applies twice: the keyspace gets its share of the limit, and the caller
-//! gets its share of what the keyspace may have.
+//! gets its share of what the keyspace may have. A caller that holds almost nothing may exceed the
+//! keyspace's share, so that others can't lock it out of a keyspace.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -90,13 +91,6 @@ impl Budget {
         self.total.load(Relaxed)
     }
 
-    /// Whether the total would stay within a sixteenth of the limit with this amount. Requests and
-    /// responses then count for no holder, so that a node with little load takes no lock.
-    #[must_use]
-    pub fn is_plentiful(&self, amount: usize) -> bool {
-        self.total() + amount <= self.limit / 16
-    }
-
     /// Returns where a holder stands.
     #[must_use]
     pub fn share(&self, holder: Holder) -> Share {
@@ -146,11 +140,21 @@ impl Budget {
         if !of_caller.fits(amount) {
             return Err(of_caller);
         }
-        let Some(keyspace) = keyspace else { return Ok(of_caller) };
+        let Some(keyspace) = keyspace.filter(|_| !self.is_modest(of_caller, amount)) else {
+            return Ok(of_caller);
+        };
         let of_keyspace = self.share_in(counts, keyspace);
         let free = of_keyspace.limit().saturating_sub(of_keyspace.own);
-        let in_keyspace = Share { left: of_caller.own + free, ..of_caller };
-        if in_keyspace.fits(amount) { Ok(of_caller) } else { Err(of_keyspace) }
+        // This also holds for `Rest`, or the calls that other nodes pass on could fill a keyspace.
+        let fits = of_caller.own + amount <= share_of(of_caller.own + free);
+        if fits { Ok(of_caller) } else { Err(of_keyspace) }
+    }
+
+    /// Whether a caller holds almost nothing, asks for little, and leaves room for other keyspaces.
+    fn is_modest(&self, caller: Share, amount: usize) -> bool {
+        caller.own < self.limit / 256
+            && amount <= self.limit / 64
+            && self.total() + amount <= self.limit - self.limit / 32
     }
 
     fn share_in(&self, counts: &Counts, holder: Holder) -> Share {
@@ -306,5 +310,27 @@ mod tests {
         let callers = [("a", "down"), ("a", "up"), ("b", "down"), ("c", "third")];
         let held = callers.map(|(user, keyspace)| fill(&budget, Some(user), Some(keyspace)));
         assert_eq!(held.each_ref().map(Vec::len), [810, 72, 22, 77]);
+    }
+
+    #[test]
+    fn calls_of_other_nodes_leave_room_in_their_keyspace() {
+        let budget = Arc::new(Budget::new(1000));
+        let held = [None, Some("a")].map(|user| fill(&budget, user, Some("busy")));
+        assert_eq!(held.each_ref().map(Vec::len), [810, 81]);
+    }
+
+    #[test]
+    fn caller_that_holds_almost_nothing_is_served_in_a_full_keyspace() {
+        let budget = Arc::new(Budget::new(1000));
+        let _stuck = ["a", "b", "c"].map(|user| fill(&budget, Some(user), Some("full")));
+        let take = |connection, keyspace, amount| {
+            budget.take(Holder::Connection(connection), Some(Holder::keyspace(keyspace)), amount)
+        };
+        assert!(take(0, "full", 16).is_err(), "it asks for too much");
+        let _first = take(0, "full", 10).unwrap();
+        assert!(take(0, "full", 1).is_err(), "it holds too much");
+        let later = Vec::from_iter((1..).map_while(|connection| take(connection, "full", 10).ok()));
+        assert_eq!((later.len(), budget.total()), (6, 969));
+        assert!(take(100, "other", 24).is_ok());
     }
 }

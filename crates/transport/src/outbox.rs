@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 
-use crate::budget::{Budget, Held, Holder};
+use crate::budget::{Budget, Held, Holder, Share};
 use crate::shared_stream::SharedStream;
 
 /// A buffer up to this size is exempt from the node-wide limit.
@@ -70,7 +70,11 @@ impl Buffered {
     #[must_use]
     pub fn fits(&self, counted: &Held, held: usize, size: usize) -> bool {
         let held = held + size;
-        held <= self.one_bytes_max && (held <= FREE_BYTES || counted.share().fits(size))
+        let fits_share = || {
+            let share = counted.share();
+            share.own + size <= self.limit_of(share)
+        };
+        held <= self.one_bytes_max && (held <= FREE_BYTES || fits_share())
     }
 
     /// Returns the fill level of a buffer that holds `bytes`, or that of its share if it is higher.
@@ -81,7 +85,15 @@ impl Buffered {
             return of_buffer;
         }
         let share = counted.share();
-        of_buffer.max(Fill::of(share.own, share.limit()))
+        of_buffer.max(Fill::of(share.own, self.limit_of(share)))
+    }
+
+    /// A user gets at most half, because a tenth is less than one connection may need.
+    fn limit_of(&self, share: Share) -> usize {
+        match share.holder {
+            Holder::Rest => share.limit(),
+            _ => share.limit().min(self.bytes.limit() / 2),
+        }
     }
 
     /// Updates the totals for a buffer that now holds `bytes`. It counts only after [`Self::assign`].

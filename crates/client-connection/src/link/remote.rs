@@ -388,6 +388,9 @@ impl CallSink for RemoteCalls {
                 size += bytes;
                 frame.push(wire);
             }
+            if !self.users.is_empty() {
+                self.users.clear();
+            }
             if !frame.is_empty() {
                 self.send_frame(frame).await?;
             }

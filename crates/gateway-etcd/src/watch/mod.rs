@@ -17,6 +17,7 @@ use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::observer::CallMemory;
 use atoll_cluster::auth::Action;
+use atoll_cluster::call::is_beyond_share;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::refusal::{self, refused};
@@ -49,6 +50,9 @@ const PROGRESS_REQUESTS_MAX: usize = 1024;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
 const NO_LEADER_CHECKS_MAX: u32 = 7;
+/// How long a new watch waits for its user's share.
+const SHARE_WAIT: Duration = Duration::from_secs(5);
+const SHARE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
 
@@ -75,6 +79,7 @@ impl watch_server::Watch for Etcd {
             open: BTreeMap::new(),
             next_id: 0,
             sweep_at: 0,
+            share_deadline: None,
             progress_requests: VecDeque::new(),
         };
         spawn(Scope::Isolated, watches.serve(request.into_inner(), wants_leader));
@@ -98,6 +103,8 @@ struct Watches {
     next_id: i64,
     /// The size of `open` at which ended watches are next removed.
     sweep_at: usize,
+    /// Until when new watches wait for their share, once one has had to.
+    share_deadline: Option<Instant>,
     /// Pending progress requests. Each waits until all watches reach its revision.
     progress_requests: VecDeque<Revision>,
     /// Signals that a watch may have advanced.
@@ -318,7 +325,7 @@ impl Watches {
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
-            let watch = match start(&self.call, &open.params, from).await {
+            let watch = match self.start_alone(&open.params, from).await {
                 Ok(watch) => watch,
                 Err(failure) => return self.not_started(id, &failure).await,
             };
@@ -330,6 +337,27 @@ impl Watches {
         }
         self.open.insert(id, open);
         Ok(())
+    }
+
+    /// Starts a watch outside the shared feed. It waits a while for the user's share: after a restart
+    /// many watches resume at once, and each needs it only until it has caught up.
+    ///
+    /// The stream does nothing else meanwhile, so all its watches share one deadline.
+    async fn start_alone(
+        &mut self,
+        params: &WatchParams,
+        from: Option<Revision>,
+    ) -> Result<atoll_client::Watch, Failure> {
+        self.share_deadline.take_if(|end| end.elapsed() > SHARE_WAIT);
+        let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
+        loop {
+            match start(&self.call, params, from).await {
+                Err(failure) if is_beyond_share(&failure) && Instant::now() < end => {
+                    tokio::time::sleep(SHARE_RETRY_PAUSE).await;
+                }
+                result => return result.inspect(|_| self.share_deadline = None),
+            }
+        }
     }
 
     fn opened(&self, watch: i64, keys: Keys, request: &pb::WatchCreateRequest) -> Open {

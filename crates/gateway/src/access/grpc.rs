@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Check, Rights};
+use atoll_runtime::shares::{Held, Resource};
 use atoll_transport::link::PEER_ADDRESS_METADATA;
 use atoll_transport::status::to_status;
 use axum::http::request::Parts;
@@ -91,19 +92,22 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         (message, body) = peek(body, login.access().message_bytes_max).await?;
     }
     let call = Checked::new(login, &head, need, message);
+    let stays_open = method.is_some_and(|method| method.depends_on_others());
     if is_unary {
         call.check().await?;
+        let _share = if stays_open { call.take_share()? } else { None };
         return Ok(service(Request::from_parts(head, body)).await);
     }
     // Both directions end (ACCESS-3): a client that reads no responses could continue to send.
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
+    let share = if stays_open { call.take_share()? } else { None };
     let is_watch = method.is_some_and(|method| method.length == Length::Watches);
     let listed = is_watch.then(|| call.login.remote().connection.list_watch());
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
     let trailers = async move {
-        let _listed = listed;
+        let _counted = (share, listed);
         let mut trailers = HeaderMap::new();
         Some(responses_end.await.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
     };
@@ -162,6 +166,12 @@ impl Checked {
             Some(name) => name.to_str().unwrap_or_default(),
             None => &self.login.access().etcd_keyspace,
         }
+    }
+
+    /// Counts a call that waits or watches.
+    fn take_share(&self) -> Result<Option<Held>, Status> {
+        let taken = self.login.requester().take_share(Resource::GatewayCalls, 1);
+        taken.map_err(|failure| status(&self.login, self.uri.path(), &failure))
     }
 
     /// Returns a future that completes when a later change of users denies the call.

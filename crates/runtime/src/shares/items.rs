@@ -12,6 +12,7 @@ use std::time::Duration;
 use atoll_api::{KeyEnd, UserHash};
 use atoll_base::{Code, Failure, Retry, ShardId};
 use atoll_cluster::RequestBody;
+use atoll_cluster::call::BEYOND_SHARE;
 use atoll_cluster::description::RequestKeys;
 use atoll_transport::budget::{Budget, Held, Holder};
 
@@ -23,12 +24,15 @@ pub const VIEWS_MAX: usize = 64;
 pub const DISPATCHERS_MAX: usize = 10_000;
 /// Limit on JetStream's pull requests on one node.
 pub const PULLS_MAX: usize = 100_000;
+/// What the users' [`Resource::GatewayCalls`] share. A node passes as many waiting calls on to each
+/// node, so that one user's calls leave places to the others.
+pub const GATEWAY_CALLS_MAX: usize = 100_000;
 /// A shard admits 8 MiB of the keys of watches whose keys are longer than this, and as many of the
 /// names of such observers.
 const SHORT_KEYS_BYTES_MAX: usize = 1 << 10;
 /// Those 8 MiB, divided by the 10,000 watches that a shard admits.
 const BYTES_PER_WATCH: usize = 838;
-/// A gateway retries refused calls, and one user may have thousands of them.
+/// One user may have thousands of refused calls that try again.
 const RETRY: Retry = Retry::After(Duration::from_millis(500));
 
 /// What the users of a node share.
@@ -38,6 +42,8 @@ pub enum Resource {
     Watches(ShardId),
     /// The calls that may wait for locks or messages of a shard.
     Waits(ShardId),
+    /// The open calls of gRPC's and etcd's API that wait or watch, whichever node serves them.
+    GatewayCalls,
     /// The console's live views.
     Views,
     /// The consumers of JetStream that have receivers on this node.
@@ -64,6 +70,7 @@ impl Resource {
         match self {
             Self::Watches(_) => atoll_node::Limits::default().watches_per_shard_max,
             Self::Waits(_) => atoll_node::Limits::default().requests_per_shard_max,
+            Self::GatewayCalls => GATEWAY_CALLS_MAX,
             Self::Views => VIEWS_MAX,
             Self::Dispatchers => DISPATCHERS_MAX,
             Self::Pulls => PULLS_MAX,
@@ -74,6 +81,7 @@ impl Resource {
         let (item, items) = match self {
             Self::Watches(shard) => ("watch", format!("watches of shard {shard}")),
             Self::Waits(shard) => ("call", format!("waiting calls of shard {shard}")),
+            Self::GatewayCalls => ("call", "open calls that wait or watch".to_owned()),
             Self::Views => ("watch", "watches in the console".to_owned()),
             Self::Dispatchers => ("consumer", "consumers in use".to_owned()),
             Self::Pulls => ("pull request", "pull requests".to_owned()),
@@ -83,10 +91,7 @@ impl Resource {
             1 => String::new(),
             _ => format!("; this watch of long keys counts as {weight}"),
         };
-        let text = format!(
-            "{item} refused: {user} has {own} {items} on this node, which is the share of one \
-             user{note}"
-        );
+        let text = format!("{item} refused: {user} has {own} {items} {BEYOND_SHARE}{note}");
         Failure { retry: RETRY, ..Failure::new(Code::Overloaded, text) }
     }
 }
@@ -138,6 +143,7 @@ mod tests {
             (Resource::Watches(ShardId(2)), [9000, 900, 90]),
             (Resource::Watches(ShardId(3)), [9000, 900, 90]),
             (Resource::Waits(ShardId(2)), [14_745, 1475, 147]),
+            (Resource::GatewayCalls, [90_000, 9000, 900]),
             (Resource::Views, [57, 6, 1]),
             (Resource::Dispatchers, [9000, 900, 90]),
             (Resource::Pulls, [90_000, 9000, 900]),

@@ -14,6 +14,8 @@ mod responses;
 
 pub use atoll_transport::budget::{Budget, Held, Holder};
 
-pub use self::items::{DISPATCHERS_MAX, ItemBudgets, PULLS_MAX, Resource, VIEWS_MAX};
+pub use self::items::{
+    DISPATCHERS_MAX, GATEWAY_CALLS_MAX, ItemBudgets, PULLS_MAX, Resource, VIEWS_MAX,
+};
 pub use self::requests::{Pool, RequestBudget};
 pub use self::responses::{CallerMemory, Recipient, ResponseMemory};

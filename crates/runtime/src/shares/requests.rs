@@ -7,12 +7,12 @@ use atoll_base::{Code, Failure};
 use atoll_transport::budget::{Budget, Held, Holder, Share};
 use prometheus_client::metrics::counter::Counter;
 
-/// Requests up to this size use [`Pool::Streams`].
+/// Requests up to this size use [`Pool::Streams`], and then the reserve.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 const POOLS: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// An equal part of the memory. A call may need a stream and a session of another node, so with a
+/// Five sixteenths of the memory. A call may need a stream and a session of another node, so with a
 /// single pool two busy nodes would block each other.
 #[derive(Clone, Copy, Debug)]
 pub enum Pool {
@@ -31,6 +31,10 @@ pub struct RequestBudget {
     pools: [Arc<Budget>; POOLS],
     /// Each pool has one extra place for a request that is too large for a share.
     extra_places: [Arc<Budget>; POOLS],
+    /// The last sixteenth. It serves the small requests for which large messages leave no room.
+    reserve: Arc<Budget>,
+    /// The part of [`Pool::Calls`] that NATS messages may have.
+    nats: Arc<Budget>,
     message_bytes_max: usize,
     rejected: Counter,
 }
@@ -41,9 +45,16 @@ impl RequestBudget {
 
     /// Creates a budget of `bytes_max`, which counts its refusals in `rejected`.
     pub fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
-        let budgets = |limit| std::array::from_fn(|_| Arc::new(Budget::new(limit)));
-        let (pools, extra_places) = (budgets(bytes_max / POOLS), budgets(1));
-        Self { pools, extra_places, message_bytes_max, rejected }
+        let budget = |limit| Arc::new(Budget::new(limit));
+        let pool_bytes = bytes_max / 16 * 5;
+        Self {
+            pools: std::array::from_fn(|_| budget(pool_bytes)),
+            extra_places: std::array::from_fn(|_| budget(1)),
+            reserve: budget(bytes_max / 16),
+            nats: budget(pool_bytes / 5 * 3),
+            message_bytes_max,
+            rejected,
+        }
     }
 
     /// Returns how much a message of this announced size needs. One that exceeds
@@ -67,15 +78,18 @@ impl RequestBudget {
         self.take(pool, bytes, caller, keyspace).map_err(|share| self.refusal(bytes, share))
     }
 
-    /// Waits until the bytes of a NATS message can be reserved. Such messages count as one keyspace,
-    /// so that they leave room for the callers that can't wait. Cancel safe: yes.
-    pub async fn wait_for(&self, bytes: usize, caller: Holder) -> Held {
+    /// Waits until the bytes of a NATS message can be reserved. Such messages get only a part of
+    /// their pool, so that they leave room for the callers that can't wait. Cancel safe: yes.
+    pub async fn wait_for(&self, bytes: usize, caller: Holder) -> [Held; 2] {
         let bytes = self.bytes_of_message(bytes);
         loop {
-            match self.take(Pool::Calls, bytes, caller, || Some(Holder::keyspace("(nats)"))) {
-                Ok(held) => return held,
-                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+            // With little memory, a whole message would never fit.
+            if let Ok(of_nats) = self.nats.take(caller, None, bytes.min(self.nats.limit() / 4))
+                && let Ok(of_pool) = self.take(Pool::Calls, bytes, caller, || None)
+            {
+                return [of_nats, of_pool];
             }
+            tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 
@@ -86,14 +100,18 @@ impl RequestBudget {
         caller: Holder,
         keyspace: impl FnOnce() -> Option<Holder>,
     ) -> Result<Held, Share> {
-        let at = (if bytes <= SMALL_BYTES_MAX { Pool::Streams } else { pool }) as usize;
+        let is_small = bytes <= SMALL_BYTES_MAX;
+        let at = (if is_small { Pool::Streams } else { pool }) as usize;
         let budget = &self.pools[at];
-        if budget.is_plentiful(bytes) {
+        // The first fifth counts for no holder, so that a node with little load takes no lock.
+        if (budget.total() + bytes) * 5 <= budget.limit() {
             return Ok(Held::new(budget.clone(), bytes));
         }
-        match budget.take(caller, keyspace(), bytes) {
+        let keyspace = keyspace();
+        match budget.take(caller, keyspace, bytes) {
+            Err(_) if is_small => self.reserve.take(caller, keyspace, bytes),
             // Such a request would starve beside a caller that keeps its share full.
-            Err(share) if bytes > budget.limit() / 16 => {
+            Err(share) if bytes > budget.limit() / 16 && budget.share(caller).own < bytes => {
                 self.extra_places[at].take(Holder::Rest, None, 1).map_err(|_| share)
             }
             taken => taken,
@@ -104,7 +122,7 @@ impl RequestBudget {
         self.rejected.inc();
         let text = format!(
             "request of {bytes} bytes refused: its {} has its share of the {} bytes for such \
-             requests, a third of request_memory_bytes",
+             requests, a part of request_memory_bytes",
             share.holder.kind(),
             self.pools[0].limit()
         );
@@ -124,29 +142,62 @@ mod tests {
         std::iter::from_fn(reserve).collect()
     }
 
+    fn default_budget() -> RequestBudget {
+        RequestBudget::new(256 * MIB, 16 * MIB, Counter::default())
+    }
+
     #[test]
     fn caller_gets_over_a_quarter_of_the_setting_and_leaves_room_for_others() {
-        let budget = RequestBudget::new(256 * MIB, 16 * MIB, Counter::default());
+        let budget = default_budget();
         let callers = [(1, "a"), (2, "a"), (3, "b")];
         let held = callers.map(|(connection, keyspace)| fill(&budget, MIB, connection, keyspace));
-        assert_eq!(held.each_ref().map(Vec::len), [70, 6, 7]);
-        assert_eq!(fill(&budget, 16 * MIB, 1, "a").len(), 1, "the extra place is free");
+        assert_eq!(held.each_ref().map(Vec::len), [67, 5, 6]);
+        assert_eq!(held[0].iter().filter(|it| !it.has_holder()).count(), 16, "these take no lock");
         assert!(!fill(&budget, SMALL_BYTES_MAX, 1, "a").is_empty());
+    }
+
+    #[test]
+    fn caller_at_its_share_leaves_the_extra_place_to_another() {
+        let budget = default_budget();
+        let held = [1, 2].map(|connection| fill(&budget, 16 * MIB, connection, "a"));
+        assert_eq!(held.each_ref().map(Vec::len), [4, 1]);
+    }
+
+    #[test]
+    fn arriving_messages_leave_room_for_small_requests() {
+        let budget = default_budget();
+        let upload = |connection| {
+            budget.reserve(Pool::Streams, MIB, Holder::Connection(connection), || None).ok()
+        };
+        let of_one = Vec::from_iter(std::iter::from_fn(|| upload(0)));
+        let of_others = Vec::from_iter((1..).map_while(upload));
+        assert_eq!((of_one.len(), of_others.len()), (73, 6));
+        assert!(fill(&budget, SMALL_BYTES_MAX, 0, "a").len() > 800);
     }
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_wait_leave_room_for_others() {
-        let budget = RequestBudget::new(96 * MIB, MIB, Counter::default());
+        let budget = default_budget();
         let wait = |connection| {
-            let waiting = budget.wait_for(MIB, Holder::Connection(connection));
+            let waiting = budget.wait_for(2 * MIB, Holder::Connection(connection));
             tokio::time::timeout(RETRY_AFTER * 9, waiting)
         };
         let mut held = Vec::new();
-        while let Ok(next) = wait(held.len() as u64).await {
-            held.push(next);
+        for (connection, expected) in [(1, 21), (2, 23)] {
+            while let Ok(next) = wait(connection).await {
+                held.push(next);
+            }
+            assert_eq!(held.len(), expected);
         }
-        assert_eq!((held.len(), fill(&budget, MIB, 100, "a").len()), (28, 3));
+        assert_eq!(fill(&budget, MIB, 100, "a").len(), 27);
         drop(held);
-        assert!(wait(0).await.is_ok());
+        assert!(wait(1).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn largest_nats_message_fits_into_the_smallest_setting() {
+        let budget = RequestBudget::new(4 * MIB, 16 * MIB, Counter::default());
+        let waiting = budget.wait_for(2 * MIB, Holder::Connection(1));
+        assert!(tokio::time::timeout(RETRY_AFTER, waiting).await.is_ok());
     }
 }

@@ -19,7 +19,10 @@ use bytes::Bytes;
 
 /// The limit of all responses.
 const BYTES_MAX: usize = 384 << 20;
-/// A caller's reads are refused once it holds what the others leave, divided by this.
+/// Up to this total, responses count for no holder, so that a node with little load takes no lock.
+const PLENTIFUL_BYTES: usize = 24 << 20;
+/// A caller's reads are refused once it holds what the others leave, divided by this. Its replies are
+/// dropped at twice that, which leaves room for a large range of etcd's API.
 const READS_DIVISOR: usize = 3;
 /// Its streams stop reading ahead earlier, so that those that stall leave room for the others.
 const READ_AHEAD_DIVISOR: usize = 9;
@@ -81,7 +84,7 @@ impl ResponseMemory {
 
     /// Whether so little is held that these bytes would count for no holder.
     pub(crate) fn is_plentiful(bytes: usize) -> bool {
-        RESPONSES.is_plentiful(bytes)
+        RESPONSES.total() + bytes <= PLENTIFUL_BYTES
     }
 
     /// Checks a response of many pages that has grown to this size, and does not count yet.
@@ -177,7 +180,7 @@ impl ResponseMemory {
             }
             None => self.held.insert(Held::new(&RESPONSES, bytes)),
         };
-        if !held.has_holder() && !RESPONSES.is_plentiful(0) {
+        if !held.has_holder() && !Self::is_plentiful(0) {
             for holder in [recipient.caller].into_iter().chain(recipient.keyspace) {
                 held.add_holder(holder);
             }
@@ -212,7 +215,7 @@ impl Recipient {
         }
         let bytes = body.size() as usize;
         let checked = match body {
-            ResponseBody::Command(_) => self.check(bytes).map(drop),
+            ResponseBody::Command(_) => self.check_reply(bytes),
             _ => self.check_read(bytes),
         };
         Some(failure(body, RESPONSES.total(), BYTES_MAX, checked.err()?))
@@ -234,9 +237,11 @@ impl Recipient {
     }
 
     fn check_read(self, bytes: usize) -> Result<(), Holder> {
-        let is_used_up =
-            |it: &Share| it.holder != Holder::Rest && it.own >= it.left / READS_DIVISOR;
-        self.check(bytes)?.filter(is_used_up).map_or(Ok(()), |share| Err(share.holder))
+        check_part(self.check(bytes)?, 1)
+    }
+
+    fn check_reply(self, bytes: usize) -> Result<(), Holder> {
+        check_part(self.check(bytes)?, 2)
     }
 
     /// Returns the caller's share, unless the response is exempt. The error is the holder whose
@@ -251,6 +256,13 @@ impl Recipient {
         let keyspace = self.keyspace.filter(|_| !is_small);
         RESPONSES.check(self.caller, keyspace, bytes).map(Some).map_err(|share| share.holder)
     }
+}
+
+/// Fails if a caller holds so many thirds of what the others leave.
+fn check_part(share: Option<Share>, thirds: usize) -> Result<(), Holder> {
+    let is_used_up =
+        |it: &Share| it.holder != Holder::Rest && it.own >= it.left / READS_DIVISOR * thirds;
+    share.filter(is_used_up).map_or(Ok(()), |share| Err(share.holder))
 }
 
 /// Returns the failure for a response beyond the share of `holder`. A command can't be refused, since

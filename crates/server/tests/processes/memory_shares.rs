@@ -142,10 +142,10 @@ async fn unread_json_counts_against_its_keyspace() {
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
     keys.put("medium", vec![0; 2 << 20]).await.unwrap();
 
-    // 248 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
+    // 256 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
     let get = pb::GetRequest { key: "bitmap".into(), ..Default::default() }.encode_to_vec();
     let mut unread = Vec::new();
-    for _ in 0..31 {
+    for _ in 0..32 {
         let connection = Stalled::connect(&cluster).await;
         let response = connection.begin("/atoll.v1.Kv/Get", "", &get).await.await.unwrap();
         assert!(!response.headers().contains_key("grpc-status"));
@@ -157,7 +157,7 @@ async fn unread_json_counts_against_its_keyspace() {
     let (status, second) = get_bitmap();
     assert_eq!(status, 200);
 
-    // The keyspace has about 3 MiB left.
+    // Only a caller that holds little is still served in this keyspace.
     let connection = Stalled::connect(&cluster).await;
     let get = async |keyspace: &str, key: &'static str, seconds: u64| {
         let get =
@@ -172,8 +172,7 @@ async fn unread_json_counts_against_its_keyspace() {
     // On a slow machine, a call may time out before it is refused.
     let began = Instant::now();
     for seconds in 1.. {
-        let status =
-            Status::from_header_map(get("default", "medium", seconds).await.headers()).unwrap();
+        let status = Status::from_header_map(get("default", "k", seconds).await.headers()).unwrap();
         if status.message().contains("its keyspace has its share") {
             break;
         }
@@ -181,7 +180,7 @@ async fn unread_json_counts_against_its_keyspace() {
     }
     assert!(has_succeeded(&get("other", "k", 60).await));
     drop((first, second));
-    assert!(has_succeeded(&get("default", "medium", 60).await));
+    assert!(has_succeeded(&get("default", "k", 60).await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -270,9 +269,8 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
     assert!(unread.iter().all(has_succeeded));
     call(&cluster, "kv/get", &get);
 
-    // Replies take that to 311 MiB, and no further.
+    // Replies take that to 256 MiB, and no further.
     for n in 0..20 {
-        keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
         unread.push(replace(&connection, format!("k{n}")).await);
     }
     assert!(has_succeeded(&unread[2]));
@@ -281,7 +279,7 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
     let other = Stalled::connect(&cluster).await;
     assert!(has_succeeded(&replace(&other, "k34".into()).await));
 
-    // The range now has 74 MiB, of which about 16 MiB fit.
+    // The range now has 74 MiB, of which about 60 MiB fit.
     for n in 0..4 {
         keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
     }
@@ -297,6 +295,7 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
 
     // A second caller takes all that it can get, in the same keyspace.
     for n in 20..33 {
+        keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
         unread.push(replace(&other, format!("k{n}")).await);
     }
     assert!(has_succeeded(&unread[22]));

@@ -34,6 +34,8 @@ use crate::spawn::{Scope, spawn_in};
 const QUEUE_BYTES_HIGH: usize = 4 << 20;
 /// The queued bytes of all streams. Each keyspace gets a share.
 const NODE_BYTES_MAX: usize = 256 << 20;
+/// The largest such share. It leaves a second keyspace room for over a dozen full queues.
+const KEYSPACE_BYTES_MAX: usize = 192 << 20;
 /// Bytes counted per queued message, in addition to its content.
 const MESSAGE_OVERHEAD: u64 = 512;
 /// A feed frees the memory for its work after so long without a message.
@@ -212,8 +214,9 @@ impl Feed {
             return Err(Failure::new(Code::NotFound, "the stream no longer takes this subject"));
         }
         let share = queue.bytes.share();
-        if !share.fits(bytes) {
-            let (waiting, keyspace, limit) = (share.own, &self.name.0, share.limit());
+        let limit = share.limit().min(KEYSPACE_BYTES_MAX);
+        if share.own + bytes > limit {
+            let (waiting, keyspace) = (share.own, &self.name.0);
             let text =
                 format!("{waiting} bytes wait for streams of keyspace {keyspace}, limit {limit}");
             return Err(Failure::new(Code::Overloaded, text));
@@ -564,6 +567,6 @@ mod tests {
                 })
                 .count()
         };
-        assert_eq!([fill(&slow), fill(&other)], [230, 23]);
+        assert_eq!([fill(&slow), fill(&other)], [191, 58]);
     }
 }

@@ -37,11 +37,11 @@ async fn stalled_subscribers_of_one_user_leave_buffers_to_others() {
     guest.subscribe("own", "own").await;
     guest.send(&format!("PUB own {}\r\n{body}", body.len())).await;
     assert_eq!(guest.try_next("own").await.map(|it| it.body.len()), Some(body.len()));
-    eventually("the user has its share of 230 MiB", LONG, async || {
+    eventually("the user has its share of 128 MiB", LONG, async || {
         let (_, metrics) = http_get(&nodes.cluster.http_address(1), "/metrics").unwrap();
         let line = metrics.lines().find_map(|it| it.strip_prefix("atoll_subjects_buffered_bytes "));
         let mib = line.unwrap().parse::<u64>().unwrap() >> 20;
-        if (200..240).contains(&mib) { Ok(()) } else { Err(format!("{mib} MiB")) }
+        if (100..150).contains(&mib) { Ok(()) } else { Err(format!("{mib} MiB")) }
     })
     .await;
     drop(stalled);

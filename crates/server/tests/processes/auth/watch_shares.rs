@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use atoll_client::{Action, KeyEnd, Keys, KeyspaceSpec, Permission};
+use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1 as pb;
 
 use super::grpc::Caller;
 use super::{LONG, enable, grant_guest, log_in};
-use crate::harness::{Cluster, eventually};
+use crate::harness::{Cluster, eventually, within};
 
 /// A watch of so long a key counts 39 times. So 230 of them are the share of 9,000.
 const KEY_BYTES: usize = 16_000;
@@ -47,16 +48,25 @@ async fn watches_through_all_apis_and_nodes_use_one_share() {
     }
 
     for caller in &callers {
-        // A call whose deadline passes during an attempt names only that.
-        eventually("the refusal names the share", LONG, async || {
-            let refusal = over_grpc(caller, Duration::from_secs(1)).await.unwrap_err();
-            refusal.contains("has 8970 watches of shard").then_some(()).ok_or(refusal)
-        })
-        .await;
+        // A gateway does not wait for the share, however much time the call has.
+        let refusal = within("a refusal", LONG, over_grpc(caller, LONG * 10)).await.unwrap_err();
+        assert!(refusal.contains("has 8970 watches of shard"), "{refusal}");
+    }
+    for _ in 0..30 {
+        of_library.push(keys.watch(Keys::one("short")).start().await.unwrap());
+    }
+    for caller in &callers {
+        let observe =
+            pb::ObserveRequest { keyspace: "one".into(), lock: "l".into(), ..Default::default() };
+        let mut client = CoordinationClient::new(caller.channel.clone());
+        let first =
+            async { client.observe(caller.request(observe)).await?.into_inner().message().await };
+        let refusal = within("the observer ends", LONG, first).await.unwrap_err();
+        assert!(refusal.message().contains("has 9000 watches of shard"), "{refusal}");
     }
     root.keyspace("one").watch(Keys::one(key.clone())).start().await.unwrap();
     watches.clear();
     for caller in &callers {
-        over_grpc(caller, LONG).await.unwrap();
+        eventually("the share is free again", LONG, async || over_grpc(caller, LONG).await).await;
     }
 }
