@@ -14,7 +14,6 @@ mod publishers;
 mod subjects;
 pub(crate) mod teams;
 mod transact;
-mod watch_shares;
 
 use std::time::Duration;
 
