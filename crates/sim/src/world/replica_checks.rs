@@ -62,8 +62,13 @@ impl World {
             let Some(since) = running.cut_off_at.filter(|it| now.since(*it) > bound) else {
                 continue;
             };
+            let holds_catalog = cores(node)
+                .any(|(shard, _, core)| shard == ShardId::SYSTEM && is_only_candidate(core));
             for (shard, lane, core) in cores(node) {
-                require(lane.watches(shard) == 0 || is_only_candidate(core), "watch", || {
+                // Nobody replaces a primary without the catalog.
+                let stays_primary = holds_catalog && core.in_sync().is_some() && core.is_leader();
+                let may_change = !stays_primary && !is_only_candidate(core);
+                require(lane.watches(shard) == 0 || !may_change, "watch", || {
                     format!(
                         "WATCH-7: node {} is cut off since {since:?}, and keeps a watch of shard \
                          {shard}",
