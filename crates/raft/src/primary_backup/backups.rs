@@ -94,9 +94,12 @@ impl RaftCore {
     /// been replaced, and steps down so that its clients look for the successor.
     ///
     /// The proof for a rebuild begins again with each term. So that it also succeeds with a slow
-    /// catalog, each term that has ended without it doubles the time for the next.
+    /// catalog, each term that has ended without it doubles the time for the next. That applies only
+    /// while too few replicas work, when the primary keeps no watches (WATCH-7).
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
-        let has_backoff = self.has_unconfirmed_loss() && !injected_bug!(RebuildNeedsQuickCatalog);
+        let has_backoff = self.has_unconfirmed_loss()
+            && self.in_sync_shortage().is_some()
+            && !injected_bug!(RebuildNeedsQuickCatalog);
         let doublings = if has_backoff { self.primary_backup.unproved_terms } else { 0 };
         let pending = self.primary_backup.pending.as_ref();
         let disk_wait = || match self.catalog_wait() {
