@@ -303,8 +303,8 @@ impl Lane {
         })
     }
 
-    /// The leader of `shard` according to the local replica. A witness or rebuilding replica of the
-    /// catalog reports none, so that its node reads the catalog remotely.
+    /// The leader of `shard` according to the local replica. A replica of the catalog that may miss
+    /// changes reports none, so that its node reads the catalog remotely.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
         self.replicas.get(&shard)?.reported_leader(&self.turn)

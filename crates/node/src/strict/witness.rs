@@ -41,12 +41,17 @@ impl Replica {
         // After a restart, the node's catalog may lack a removal that the stored descriptor has.
         serves &= self.leads() || self.descriptor.role_of(node).is_some();
         let core = self.group.core();
-        // Only a replica that may campaign has an election timer: no learner, and no voter that is
-        // recovering lost entries.
         let is_buggy = injected_bug!(CatalogHeardRebuilding);
         serves |= is_buggy && matches!(self.condition, ReplicaState::Rebuilding { .. });
-        let notices_silence = || self.leads() || core.can_lead() || is_buggy;
-        core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && notices_silence())
+        // Only a replica that may campaign has an election timer. A learner needs none once its
+        // node's catalog has its role, because that node then reads the catalog remotely anyway.
+        let is_known_learner = || {
+            self.descriptor.role_of(node) == Some(Role::Learner)
+                && core.membership().role(node) == Some(Role::Learner)
+                && core.membership_index() <= self.applied
+        };
+        let stays_informed = || self.leads() || core.can_lead() || is_known_learner() || is_buggy;
+        core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && stays_informed())
     }
 
     /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
