@@ -20,8 +20,10 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 
 use self::certificate::Certificate;
 pub(crate) use self::certificate::explain;
+pub(crate) use self::folder::H2;
+#[cfg(feature = "links")]
+pub(crate) use self::folder::LINK;
 use self::folder::{Folder, Purpose};
-pub(crate) use self::folder::{H2, LINK};
 pub use self::folder::{RELOAD_INTERVAL, TlsError};
 
 /// The default name for which the certificate of every node is valid, beside its own.
