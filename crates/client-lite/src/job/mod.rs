@@ -1,5 +1,6 @@
 //! MapReduce jobs on the cluster's nodes.
 
+#[cfg(feature = "jobs")]
 mod compat;
 mod feed;
 mod output;
