@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use fjall::{Database, KeyspaceCreateOptions};
+use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 
 use super::tests::files_below;
 use super::*;
@@ -84,6 +84,8 @@ fn run_released_build(dir: &Path, had: usize, added: std::ops::Range<u32>) {
         .map_or(0, |it| u64::from_le_bytes(*it.first_chunk().unwrap()));
     assert!(count >= mark.count(), "{count} flushes, {} are acknowledged", mark.count());
     own.insert("persisted", mark.count().to_le_bytes()).unwrap();
+    // Otherwise a thread of the library may write the journal after the database was dropped.
+    db.persist(PersistMode::SyncAll).unwrap();
     assert_eq!(tree.len().unwrap(), had);
     for key in added {
         let mut table = tree.start_ingestion().unwrap();
