@@ -6,11 +6,13 @@ mod directory;
 mod local;
 mod remote;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::UserHash;
 use atoll_base::{ClusterFormat, Code, Epoch, Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::time::Instant;
@@ -72,6 +74,12 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// On failure, no call has been sent.
     fn connect(&self) -> BoxFuture<'_, Result<Connection, Failure>>;
+
+    /// Whether the node is in this process.
+    #[doc(hidden)]
+    fn is_local(&self) -> bool {
+        false
+    }
 }
 
 /// The two halves of a connection. Dropping them ends it.
@@ -93,6 +101,10 @@ pub trait CallSink: Send {
         calls: &'a mut Vec<Call>,
         refused: &'a mut Vec<Reply>,
     ) -> BoxFuture<'a, Result<(), Failure>>;
+
+    /// Names the users for whom a gateway sends some of the next calls, by the ids of those calls.
+    #[doc(hidden)]
+    fn name_users(&mut self, _users: BTreeMap<u64, UserHash>) {}
 }
 
 /// Receives responses from a node.

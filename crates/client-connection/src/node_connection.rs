@@ -24,6 +24,7 @@
 mod slots;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ pub use self::watch::{WatchItem, WatchStream};
 use self::slots::{Notice, Slot, Slots};
 use super::ids::random;
 use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
-use super::observer::{Attempt, CallMemory, StageTimes, user_with_share};
+use super::observer::{Attempt, CallMemory, HeldBytes, StageTimes, take_share, user_with_share};
 use super::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
@@ -61,6 +62,8 @@ pub struct NodeConnection {
 
 struct Shared {
     address: String,
+    /// The node is in this process.
+    is_local: bool,
     limits: Options,
     state: Mutex<State>,
     /// Wakes the writer.
@@ -77,6 +80,8 @@ struct Shared {
 struct State {
     slots: Slots,
     queue: Vec<Call>,
+    /// The users of the queued calls that the other node counts against a share.
+    users: BTreeMap<u64, UserHash>,
     status: Status,
     /// How long the last successful connection attempt took.
     handshake: Option<Duration>,
@@ -114,10 +119,12 @@ impl NodeConnection {
         let limits = Options { in_flight_max, waiting_max, ..*options };
         let shared = Arc::new(Shared {
             address: address.to_owned(),
+            is_local: link.is_local(),
             limits,
             state: Mutex::new(State {
                 slots: Slots::default(),
                 queue: Vec::new(),
+                users: BTreeMap::new(),
                 status: Status::Connecting,
                 handshake: None,
                 silent_intervals: 0,
@@ -176,14 +183,23 @@ impl NodeConnection {
         new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
         keeps_place: bool,
     ) -> Result<ResponseBody, Failure> {
-        let attempt = Attempt::begin(request.shard, &request.body);
-        let _permit = match self.admit(&request).await {
+        let mut attempt = Attempt::begin(request.shard, &request.body);
+        let may_wait = request.body.may_wait();
+        let _permit = match self.admit(&request, may_wait).await {
             Ok(permit) => permit,
             Err(failure) => return attempt.end(Err(failure), StageTimes::default()),
         };
         let (tx, rx) = oneshot::channel();
         let slot = Slot::Call { deadline: request.deadline, sent: false, slow_at: None, tx };
-        let (response, stages) = match self.shared.enqueue(request, slot) {
+        let queued = if may_wait {
+            self.shared.enqueue_with_share(request, slot).map(|(id, share)| {
+                attempt.keep(share);
+                id
+            })
+        } else {
+            self.shared.enqueue(request, slot, None)
+        };
+        let (response, stages) = match queued {
             Ok(id) => self.response(id, rx, new_leader).await,
             Err(failure) => (Err(failure), StageTimes::default()),
         };
@@ -221,15 +237,20 @@ impl NodeConnection {
         let shard = request.shard;
         let memory = CallMemory::current().watching(shard);
         let feed = Arc::new(watch::WatchFeed::new(self.shared.limits.watch_bytes_max, memory));
-        let id = self.shared.enqueue(request, Slot::Watch { feed: Arc::clone(&feed), shard })?;
+        let slot = Slot::Watch { feed: Arc::clone(&feed), shard };
+        let (id, _share) = self.shared.enqueue_with_share(request, slot)?;
         self.shared.watch_started.notify_one();
-        let _handle = WatchHandle { shared: Arc::clone(&self.shared), id, shard };
+        let _handle = WatchHandle { shared: Arc::clone(&self.shared), id, shard, _share };
         Ok(WatchStream { feed, _handle })
     }
 
-    async fn admit(&self, request: &CallSpec) -> Result<SemaphorePermit<'_>, Failure> {
+    async fn admit(
+        &self,
+        request: &CallSpec,
+        may_wait: bool,
+    ) -> Result<SemaphorePermit<'_>, Failure> {
         let limits = &self.shared.limits;
-        let (permits, max) = match request.body.may_wait() {
+        let (permits, max) = match may_wait {
             true => (&self.shared.waiting, limits.waiting_max),
             false => (&self.shared.in_flight, limits.in_flight_max),
         };
@@ -277,6 +298,7 @@ pub(crate) struct WatchHandle {
     shared: Arc<Shared>,
     id: u64,
     shard: ShardId,
+    _share: HeldBytes,
 }
 
 impl Drop for WatchHandle {
@@ -319,11 +341,34 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enqueue(&self, mut request: CallSpec, slot: Slot) -> Result<u64, Failure> {
+    /// Queues a watch or a waiting call. If a gateway makes it for a user, it counts against that
+    /// user's share on the node that has the replica.
+    fn enqueue_with_share(
+        &self,
+        request: CallSpec,
+        slot: Slot,
+    ) -> Result<(u64, HeldBytes), Failure> {
+        if self.is_local {
+            let share = take_share(request.shard, &request.body)?;
+            return Ok((self.enqueue(request, slot, None)?, share));
+        }
+        let user = user_with_share().as_deref().map(UserHash::of);
+        Ok((self.enqueue(request, slot, user)?, HeldBytes::default()))
+    }
+
+    fn enqueue(
+        &self,
+        mut request: CallSpec,
+        slot: Slot,
+        user: Option<UserHash>,
+    ) -> Result<u64, Failure> {
         request.body.replace_reader(|| user_with_share().as_deref().map(UserHash::of));
         let mut state = self.lock();
         state.connect_if_down()?;
         let id = state.slots.insert(slot);
+        if let Some(user) = user {
+            state.users.insert(id, user);
+        }
         let wake = state.queue.is_empty();
         let first = state.slots.calls() == 1;
         let CallSpec { shard, epoch, deadline, body } = request;
@@ -359,13 +404,17 @@ impl Shared {
     }
 
     /// Moves queued calls to `batch` and marks them as sent.
-    fn take_queue(&self, batch: &mut Vec<Call>) {
+    fn take_queue(&self, batch: &mut Vec<Call>, sink: &mut dyn CallSink) {
         let mut state = self.lock();
         let count = state.queue.len().min(BATCH_MAX);
         if count == state.queue.len() && batch.is_empty() {
             std::mem::swap(&mut state.queue, batch);
         } else {
             batch.extend(state.queue.drain(..count));
+        }
+        if !state.users.is_empty() {
+            let users = batch.iter().filter_map(|call| state.users.remove_entry(&call.id));
+            sink.name_users(users.collect());
         }
         // Skip calls that were cancelled or timed out: they have no slot.
         batch.retain(|call| state.slots.mark_sent(call.id));
@@ -452,6 +501,7 @@ impl Shared {
     fn fail_all(&self, failure: &Failure) {
         let mut state = self.lock();
         state.queue.clear();
+        state.users.clear();
         let ended = state.slots.take_all();
         drop(state);
         for slot in ended {
@@ -557,7 +607,7 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
     let (mut batch, mut refused) = (Vec::new(), Vec::new());
     let mut was_alone = false;
     loop {
-        shared.take_queue(&mut batch);
+        shared.take_queue(&mut batch, calls);
         if batch.is_empty() {
             shared.wake.notified().await;
             // Lets callers that are ready to run add to the batch, at the cost of a system call.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Failure, ShardId};
+use atoll_cluster::call::is_beyond_share;
 use atoll_cluster::{RequestBody, ResponseBody};
 pub use atoll_wire::v1::StageTimes;
 
@@ -56,8 +57,21 @@ pub trait Observer: Send + Sync {
         None
     }
 
-    /// The user against whose shares of a shard the paged reads count.
+    /// The user against whose shares of a shard the paged reads, watches and waiting calls count.
     fn user_with_share(&self) -> Option<Arc<str>> {
+        None
+    }
+
+    /// Counts a watch or a waiting call at a replica of this node.
+    ///
+    /// # Errors
+    /// `Overloaded` if it would exceed the user's share.
+    fn take_share(&self, _shard: ShardId, _body: &RequestBody) -> Result<HeldBytes, Failure> {
+        Ok(HeldBytes::default())
+    }
+
+    /// Returns an observer that has the same user, but records nothing.
+    fn user_only(&self) -> Option<Arc<dyn Observer>> {
         None
     }
 }
@@ -71,7 +85,7 @@ pub enum Fetch {
     Pushed,
 }
 
-/// Bytes that count against a node's memory for responses until this is dropped.
+/// Bytes of responses, or a part of a user's share, that a node counts until this is dropped.
 #[derive(Debug, Default)]
 pub struct HeldBytes {
     _guard: Option<AssertUnwindSafe<Box<dyn Debug + Send + Sync>>>,
@@ -163,6 +177,12 @@ pub fn inherited<F: Future>(work: F) -> impl Future<Output = F::Output> {
     observed(current(), work)
 }
 
+/// Passes only the user of the current task on to `work`, which may outlast the call. Its watches and
+/// waiting calls then count against that user's shares.
+pub fn for_same_user<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    observed(current().and_then(|it| it.user_only()), work)
+}
+
 /// Returns [`Observer::is_awaited`] of the current task's observer; false without one.
 pub fn is_awaited() -> bool {
     OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
@@ -176,6 +196,20 @@ pub fn user_of_commands() -> Option<Arc<str>> {
 /// Returns [`Observer::user_with_share`] of the current task's observer.
 pub fn user_with_share() -> Option<Arc<str>> {
     current()?.user_with_share()
+}
+
+/// Whether a watch that has not started yet ends with this failure. A gateway leaves it to its client
+/// to wait for a share, because the retries of all users have one budget.
+pub fn ends_new_watch(failure: &Failure) -> bool {
+    is_beyond_share(failure) && user_with_share().is_some()
+}
+
+/// Returns [`Observer::take_share`] of the current task's observer.
+///
+/// # Errors
+/// `Overloaded` if the request would exceed the user's share.
+pub fn take_share(shard: ShardId, body: &RequestBody) -> Result<HeldBytes, Failure> {
+    current().map_or_else(|| Ok(HeldBytes::default()), |it| it.take_share(shard, body))
 }
 
 fn current() -> Option<Arc<dyn Observer>> {
@@ -194,6 +228,17 @@ impl Attempt {
         let observer = current();
         let on_response = observer.as_ref().and_then(|it| it.on_request(shard, body));
         Self { shard, observer, on_response }
+    }
+
+    /// Keeps a share until the attempt ends.
+    pub(crate) fn keep(&mut self, share: HeldBytes) {
+        let on_response = self.on_response.take();
+        self.on_response = Some(Box::new(move |response| {
+            drop(share);
+            if let Some(on_response) = on_response {
+                on_response(response);
+            }
+        }));
     }
 
     pub(crate) fn end(mut self, mut response: Response, stages: StageTimes) -> Response {

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::{
     Event, EventKind, IntentReply, KeyValue, LockReply, Message, Record, Reply, StreamReply,
-    TxnResult,
+    TxnResult, UserHash,
 };
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client::Client;
@@ -37,13 +37,12 @@ use atoll_gateway::access::{Login, SessionAccess, Verdict};
 use atoll_gateway::in_flight::InFlightGuard;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::{
-    CallerMemory, Requester, Resource, ResponseMemory, Role, ShareGuard, weight_of_watch,
-};
-use atoll_runtime::driver::{
-    Batch, NodeContext, Pool, Reservation, WatchCredit, member_of, observe,
-};
+use atoll_runtime::diagnostics::{ListedWatch, Requester, Role};
+use atoll_runtime::driver::{Batch, NodeContext, WatchCredit, member_of, observe};
 use atoll_runtime::mutex::lock;
+use atoll_runtime::shares::{
+    CallerMemory, GATEWAY_CALLS_MAX, Held, Holder, Pool, Resource, ResponseMemory,
+};
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::call::{decode_call, encode_answer};
 use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
@@ -82,7 +81,7 @@ struct Session {
     is_closing: AtomicBool,
     long: Mutex<LongCalls>,
     /// By the ids of calls in flight.
-    reservations: Mutex<BTreeMap<u64, Reservation>>,
+    reservations: Mutex<BTreeMap<u64, Held>>,
     response_memory: Arc<CallerMemory>,
     /// The client claims to be a node. That node records the requests, and gets their stages.
     is_member: bool,
@@ -97,7 +96,7 @@ struct LongCalls {
     cancels: BTreeMap<u64, u64>,
     /// Calls that may wait for a lock or for messages. They have a separate limit, so that they
     /// cannot block other calls, and a closing session does not wait for them.
-    waits: BTreeMap<u64, ShareGuard>,
+    waits: BTreeMap<u64, Option<Held>>,
 }
 
 /// A watch or observation. Its call is in flight until it is established; later events do not count
@@ -105,7 +104,8 @@ struct LongCalls {
 struct Watched {
     shard: ShardId,
     is_established: bool,
-    _counted: ShareGuard,
+    _share: Option<Held>,
+    _listed: Option<ListedWatch>,
 }
 
 impl Drop for Session {
@@ -308,23 +308,23 @@ impl Session {
         let now = self.ctx.clock.at(began);
         // The user of a session is unknown while the node is starting.
         if let Some(known) = access.requester() {
-            self.response_memory.requester.get_or_init(|| known.clone());
+            self.response_memory.holder.get_or_init(|| known.holder);
         }
         let requester = access.requester().filter(|it| !self.is_member || it.role != Role::Node);
         let mut requests = Vec::with_capacity(calls.len());
         for (call, bytes) in calls {
-            let id = call.id;
+            let (id, named_user) = (call.id, call.user);
             let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
                 let verdict = access.check(&mut request)?;
                 if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
                     let keyspace = || self.ctx.diagnostics.keyspace_of(request.shard);
                     let budget = &self.ctx.request_budget;
-                    let sender = access.requester().map(Arc::as_ref);
-                    let mut reservation = budget.reserve(Pool::Sessions, bytes, sender)?;
-                    budget.assign(Pool::Sessions, &mut reservation, keyspace)?;
+                    let caller = access.requester().map_or(Holder::Rest, |it| it.holder);
+                    let reservation = budget.reserve(Pool::Sessions, bytes, caller, keyspace)?;
                     lock(&self.reservations).insert(id, reservation);
                 }
-                self.admit(&request, requester)?;
+                let take_share = || self.take_share(&request, access, named_user.map(UserHash));
+                self.admit(&request, requester, take_share)?;
                 requester.inspect(|it| self.records.begin(it, &request, began));
                 self.old_client.iter().for_each(|old| old.on_request(&request));
                 access.set_owner(&mut request);
@@ -370,32 +370,28 @@ impl Session {
         &self,
         request: &ShardRequest,
         requester: Option<&Arc<Requester>>,
+        take_share: impl FnOnce() -> Result<Option<Held>, Failure>,
     ) -> Result<(), Failure> {
         let (id, shard) = (request.id, request.shard);
-        let take_share = |resource: Resource, weight: usize| match requester {
-            Some(it) => it.take_share(resource, weight),
-            None => Ok(ShareGuard::default()),
-        };
         if request.body.may_wait() {
             let mut long = lock(&self.long);
-            if long.waits.len() >= self.in_flight_max {
+            // Another node waits for all of its users, and one of them must not use up its session.
+            let of_node = if self.is_member && requester.is_none() { GATEWAY_CALLS_MAX } else { 0 };
+            if long.waits.len() >= self.in_flight_max.max(of_node) {
                 return Err(self.too_many("calls waiting for locks and messages"));
             }
-            long.waits.insert(id, take_share(Resource::Waits(shard), 1)?);
+            long.waits.insert(id, take_share()?);
             return Ok(());
         }
         if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
             return Err(self.too_many("calls in flight"));
         }
         if request.body.is_watch() {
-            let weight = weight_of_watch(request.body.describe().keys);
-            let counted = take_share(Resource::Watches(shard), weight)?;
-            let _counted = match requester {
-                // The catalog's watch is not the application's.
-                Some(it) if shard != ShardId::SYSTEM => counted.listed(&it.connection),
-                _ => counted,
-            };
-            let watched = Watched { shard, is_established: false, _counted };
+            let _share = take_share()?;
+            // The catalog's watch is not the application's.
+            let listed = requester.filter(|_| shard != ShardId::SYSTEM);
+            let _listed = listed.map(|it| it.connection.list_watch());
+            let watched = Watched { shard, is_established: false, _share, _listed };
             lock(&self.long).watches.insert(id, watched);
         }
         self.in_flight.fetch_add(1, Ordering::SeqCst);
@@ -403,6 +399,21 @@ impl Session {
             lock(&self.long).cancels.insert(id, watch);
         }
         Ok(())
+    }
+
+    /// Counts a watch or a waiting call against the share of its user. Only a node may name that user.
+    fn take_share(
+        &self,
+        request: &ShardRequest,
+        access: &SessionAccess,
+        named_user: Option<UserHash>,
+    ) -> Result<Option<Held>, Failure> {
+        let Some(requester) = access.requester() else { return Ok(None) };
+        let (resource, weight) = Resource::of_request(request.shard, &request.body);
+        match named_user.filter(|_| requester.role == Role::Node) {
+            Some(user) => self.ctx.diagnostics.items.take(user, None, resource, weight).map(Some),
+            None => requester.take_share(resource, weight),
+        }
     }
 
     /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays

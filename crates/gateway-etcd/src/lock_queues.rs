@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use atoll_api::{Event, EventKind, KeyValue};
 use atoll_base::{Code, Failure, Revision};
+use atoll_client::observer::{HeldBytes, take_share};
 use atoll_client::{Keys, Watch};
+use atoll_cluster::RequestBody;
 use atoll_gateway::etcd::refusal::{refused, stopped};
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{Scope, spawn};
@@ -149,20 +151,22 @@ pub(super) async fn wait_result(
     let (waiter, receiver) = oneshot::channel();
     {
         let mut all = lock(&call.lock_queues.all);
-        let state = all.entry(name.clone()).or_insert_with(|| {
+        if !all.contains_key(name) {
+            // The watch serves all waiters, so only the first is refused if its user has no room.
+            let share = take_share(call.store.shard, &RequestBody::Observe { lock: name.clone() });
+            let share = share.map_err(|failure| refused(&failure))?;
             spawn(
                 Scope::Shared("the watch of an etcd lock queue"),
-                follow(call.clone().with_timeout(TIMEOUT), name.clone()),
+                follow(call.clone().with_timeout(TIMEOUT), name.clone(), share),
             );
-            LockQueue::default()
-        });
-        state.wait(position, waiter);
+        }
+        all.entry(name.clone()).or_default().wait(position, waiter);
     }
     receiver.await.unwrap_or_else(|_| Err(stopped()))
 }
 
 /// Watches a queue while it has local waiters.
-async fn follow(call: CallContext, name: Bytes) {
+async fn follow(call: CallContext, name: Bytes, _share: HeldBytes) {
     let ended = watch_queue(&call, &name).await;
     let Err(status) = ended else { return };
     let state = lock(&call.lock_queues.all).remove(&name);

@@ -13,7 +13,7 @@ use atoll_client::observer::user_with_share;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
-use atoll_runtime::diagnostics::{Recipient, ResponseMemory};
+use atoll_runtime::shares::{Recipient, ResponseMemory};
 use atoll_storage::Direction;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use atoll_runtime::mutex::lock;
-use atoll_transport::limits::share_of_user;
+use atoll_transport::budget::share_of;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// A fixed number of turns. A user holds or waits for at most its share of them, so its other
@@ -38,7 +38,7 @@ impl Turns {
     fn share(&self, user: Arc<str>) -> Arc<Semaphore> {
         let mut shares = lock(&self.shares);
         shares.retain(|_, share| Arc::strong_count(share) > 1);
-        let new = || Arc::new(Semaphore::new(share_of_user(self.count, 0)));
+        let new = || Arc::new(Semaphore::new(share_of(self.count)));
         shares.entry(user).or_insert_with(new).clone()
     }
 }

@@ -13,10 +13,9 @@ use atoll_cluster::auth::ProtectedSubjects;
 use atoll_cluster::subjects::{MESSAGE_BYTES_MAX, Message, Pattern};
 use atoll_gateway::access::Login;
 use atoll_runtime::diagnostics::Api;
-use atoll_runtime::driver::{
-    NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
-};
+use atoll_runtime::driver::{NodeContext, SubjectConnection, Subjects, Subscriber, Subscription};
 use atoll_runtime::mutex::lock;
+use atoll_runtime::shares::RequestBudget;
 use atoll_transport::SharedStream;
 use atoll_transport::outbox::{Appended, Outbox};
 use bytes::{Buf, BufMut, BytesMut};
@@ -212,9 +211,8 @@ impl Connection {
             if buffer.len() > READ_BYTES_MAX && reservation.is_none() {
                 // The buffer of the largest message may have twice its size.
                 let bytes = 2 * atoll_cluster::subjects::MESSAGE_BYTES_MAX;
-                let requester = self.login.requester();
-                reservation =
-                    Some(self.budget.wait_for(Pool::Calls, bytes, Some(&requester)).await);
+                let caller = self.login.requester().holder;
+                reservation = Some(self.budget.wait_for(bytes, caller).await);
             }
             buffer.reserve(read_bytes);
             tokio::select! {

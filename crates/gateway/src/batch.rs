@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_runtime::driver::RequestBudget;
+use atoll_runtime::shares::RequestBudget;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::grpc_service::{GrpcService, UnaryMethod};
 use atoll_transport::pin_in_place;

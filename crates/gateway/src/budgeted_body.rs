@@ -8,8 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 
 use atoll_base::Failure;
-use atoll_runtime::diagnostics::Requester;
-use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
+use atoll_runtime::shares::{Held, Holder, Pool, RequestBudget};
 use atoll_transport::status::to_status;
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
@@ -21,18 +20,19 @@ use super::frames::PREFIX;
 use super::keyspace_name::{KeyspaceName, START_BYTES};
 
 /// Holds the reservation for a call's first message. It is dropped when the response begins.
-pub(super) type CallReservation = Arc<OnceLock<Reservation>>;
+pub(super) type CallReservation = Arc<OnceLock<Held>>;
 
 /// The node's budget, as one caller uses it.
 #[derive(Clone)]
 pub(super) struct CallerBudget {
     pub(super) node: Arc<RequestBudget>,
-    pub(super) requester: Option<Arc<Requester>>,
+    pub(super) holder: Holder,
 }
 
 impl CallerBudget {
-    pub(super) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
-        self.node.reserve(pool, bytes, self.requester.as_deref())
+    /// Reserves bytes whose keyspace is not known.
+    pub(super) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Held, Failure> {
+        self.node.reserve(pool, bytes, self.holder, || None)
     }
 }
 
@@ -40,12 +40,14 @@ impl CallerBudget {
 pub(super) struct BudgetedBody<B> {
     body: B,
     budget: CallerBudget,
-    call: Weak<OnceLock<Reservation>>,
+    call: Weak<OnceLock<Held>>,
     keyspace: Option<KeyspaceName>,
     /// The reservation for the first message and the start of that, until its keyspace is known.
-    unassigned: Option<(Reservation, Vec<u8>)>,
+    unassigned: Option<(Held, Vec<u8>)>,
+    /// What the current message needs of the budget.
+    message_bytes: usize,
     /// For the message of a stream that is arriving.
-    arriving: Option<Reservation>,
+    arriving: Option<Held>,
     prefix: [u8; PREFIX],
     prefix_read: usize,
     /// Bytes of the current message that have yet to arrive.
@@ -68,6 +70,7 @@ impl<B> BudgetedBody<B> {
             call,
             keyspace,
             unassigned: None,
+            message_bytes: 0,
             arriving: None,
             prefix: [0; PREFIX],
             prefix_read: 0,
@@ -91,11 +94,12 @@ impl<B> BudgetedBody<B> {
             self.deadline = None;
             let [_, length @ ..] = self.prefix;
             self.missing = u32::from_be_bytes(length) as usize;
+            self.message_bytes = self.budget.node.bytes_of_message(self.missing);
             if self.call.strong_count() > 0 {
                 self.unassigned =
-                    Some((self.budget.reserve(Pool::Calls, self.missing)?, Vec::new()));
+                    Some((self.budget.reserve(Pool::Calls, self.message_bytes)?, Vec::new()));
             } else if self.missing > data.len() {
-                self.arriving = Some(self.budget.reserve(Pool::Streams, self.missing)?);
+                self.arriving = Some(self.budget.reserve(Pool::Streams, self.message_bytes)?);
             }
         }
     }
@@ -103,15 +107,19 @@ impl<B> BudgetedBody<B> {
     /// Passes the first reservation to the call, once enough has `arrived` to know its keyspace.
     fn assign(&mut self, arrived: &[u8]) -> Result<(), Failure> {
         let Some((mut reservation, mut start)) = self.unassigned.take() else { return Ok(()) };
-        if reservation.needs_keyspace() {
+        if reservation.has_holder() {
             start.extend(arrived.iter().take(START_BYTES - start.len()));
             if start.len() < START_BYTES && self.missing > 0 {
                 self.unassigned = Some((reservation, start));
                 return Ok(());
             }
+            if let Some(name) = self.keyspace.take().and_then(|it| it.read(&start)) {
+                drop(reservation);
+                let CallerBudget { node, holder } = &self.budget;
+                let keyspace = || Some(Holder::keyspace(&name));
+                reservation = node.reserve(Pool::Calls, self.message_bytes, *holder, keyspace)?;
+            }
         }
-        let keyspace = self.keyspace.take();
-        self.budget.node.assign(Pool::Calls, &mut reservation, || keyspace?.read(&start))?;
         match std::mem::take(&mut self.call).upgrade() {
             Some(call) => drop(call.set(reservation)),
             None => self.arriving = Some(reservation),
@@ -159,7 +167,7 @@ mod tests {
         let stream = [&message[..], &[0; PREFIX], &message[..BYTES]].concat();
         for chunk in [1, 3, 16 << 10, stream.len()] {
             let node = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
-            let budget = CallerBudget { node, requester: None };
+            let budget = CallerBudget { node, holder: Holder::Rest };
             let is_free = |pool| budget.reserve(pool, BYTES).is_ok();
             let call = CallReservation::default();
             let mut body = BudgetedBody::new((), budget.clone(), &call, None);

@@ -42,7 +42,7 @@ impl CallAccount {
         };
         let node = remote.access.ctx.request_budget.clone();
         let budget = BodyBudget {
-            caller: CallerBudget { node, requester: Some(requester) },
+            caller: CallerBudget { node, holder: requester.holder },
             reservation: account.reservation.clone(),
             keyspace: KeyspaceName::of(head, &remote.access),
         };

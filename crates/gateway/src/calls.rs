@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, Retry};
-use atoll_runtime::driver::{Pool, Reservation};
+use atoll_runtime::shares::{Held, Holder, Pool};
 use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::status::{encode_failure, failure_message, from_status, to_status};
 use atoll_transport::stub::v1::calls_server;
@@ -242,20 +242,22 @@ impl Caller {
     }
 
     /// A call counts against the budget when it begins. This counts those that wait for it.
-    fn reserve_followers(&self, chain: &[Pending]) -> Result<Option<Reservation>, Failure> {
+    fn reserve_followers(&self, chain: &[Pending]) -> Result<Option<Held>, Failure> {
         let Some(follower) = chain.get(1) else { return Ok(None) };
         let size = |call: &Pending| size_of::<Pending>() + call.method.len() + call.message.len();
         let bytes = chain[1..].iter().map(size).sum();
         let remote = &self.service.remote;
         let budget = &remote.access.ctx.request_budget;
         let requester = remote.requester(&self.headers);
-        let mut reservation = budget.reserve(Pool::Calls, bytes, Some(&requester))?;
         let keyspace = || {
             let start = &follower.message[PREFIX..follower.message.len().min(PREFIX + START_BYTES)];
-            KeyspaceName::InMessage(Uri::try_from(&follower.method).ok()?).read(start)
+            let name =
+                KeyspaceName::InMessage(Uri::try_from(&follower.method).ok()?).read(start)?;
+            Some(Holder::keyspace(&name))
         };
-        budget.assign(Pool::Calls, &mut reservation, keyspace)?;
-        Ok(Some(reservation))
+        budget
+            .reserve(Pool::Calls, budget.bytes_of_message(bytes), requester.holder, keyspace)
+            .map(Some)
     }
 
     async fn call(

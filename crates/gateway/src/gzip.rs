@@ -152,8 +152,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         atoll_fuzz::check_from([sample], |bytes| {
             let node =
-                atoll_runtime::driver::RequestBudget::new(1 << 20, 1 << 20, Default::default());
-            let budget = CallerBudget { node: node.into(), requester: None };
+                atoll_runtime::shares::RequestBudget::new(1 << 20, 1 << 20, Default::default());
+            let budget = CallerBudget { node: node.into(), holder: Default::default() };
             let body = decompress(Body::new(axum::body::Body::from(bytes)), budget, 1 << 16);
             runtime.block_on(axum::body::to_bytes(axum::body::Body::new(body), 1 << 16))
         });

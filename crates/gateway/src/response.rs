@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use atoll_runtime::diagnostics::ResponseMemory;
+use atoll_runtime::shares::ResponseMemory;
 use atoll_transport::response_chunks::ResponseChunks;
 use bytes::Bytes;
 use h2::server::SendResponse;

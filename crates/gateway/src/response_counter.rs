@@ -4,7 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use atoll_runtime::diagnostics::{ObservedCall, Recipient, ResponseMemory};
+use atoll_runtime::diagnostics::ObservedCall;
+use atoll_runtime::shares::{Recipient, ResponseMemory};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::body::Body;

@@ -7,6 +7,7 @@
 //! | [`job`] | runs the tasks of MapReduce jobs |
 //! | [`driver`] | the threads of the lanes and the log, the data folder, links to peers |
 //! | [`diagnostics`] | records of requests, clients and events, for operators |
+//! | [`shares`] | the budgets for memory, watches and waiting calls, which users share |
 //! | [`config`] | settings |
 
 pub mod backoff;
@@ -18,4 +19,5 @@ pub mod jetstream_code;
 pub mod job;
 pub mod mutex;
 pub mod restart;
+pub mod shares;
 pub mod spawn;

@@ -6,6 +6,7 @@
 //! - [`link`]: connections between a node and its peers.
 //! - [`node_token`]: how a node's own client identifies itself.
 //! - [`outbox`]: a write buffer that many tasks share for one connection.
+//! - [`budget`]: a limit of a node, and each user's share of it.
 //! - [`call`]: encoding and decoding of requests and responses.
 //! - [`status`]: conversions between failures and gRPC statuses.
 //! - [`accept`](accept()): connection limits and protocol detection for listeners.
@@ -14,6 +15,7 @@
 //! - [`wrong_port`]: what listens at an address where a client can open no session.
 
 pub mod accept;
+pub mod budget;
 pub mod call;
 mod connect;
 pub mod fatal;
@@ -31,7 +33,6 @@ pub mod response_chunks;
 mod shared_stream;
 pub mod status;
 pub mod tls;
-pub mod user_counts;
 pub mod wrong_port;
 
 pub use accept::{

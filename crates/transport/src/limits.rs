@@ -25,13 +25,6 @@ pub const REGION: &str = "atoll-region";
 /// whose catalog is no older responds without asking the leader.
 pub const CATALOG_REVISION: &str = "atoll-catalog-revision";
 
-/// Returns how much of a node's `limit` one user may hold: nine tenths of what the others leave,
-/// and at least 1.
-#[must_use]
-pub fn share_of_user(limit: usize, of_others: usize) -> usize {
-    (limit.saturating_sub(of_others) * 9 / 10).max(1)
-}
-
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WireLimits {

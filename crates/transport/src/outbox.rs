@@ -16,10 +16,8 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 
-use crate::limits::share_of_user;
+use crate::budget::{Budget, Held, Holder, Share};
 use crate::shared_stream::SharedStream;
-pub use crate::user_counts::Held;
-use crate::user_counts::UserCounts;
 
 /// A buffer up to this size is exempt from the node-wide limit.
 const FREE_BYTES: usize = 64 << 10;
@@ -42,17 +40,24 @@ impl Default for OutboxLimits {
 }
 
 /// Accounts for the bytes in all outboxes of a node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Buffered {
-    limits: OutboxLimits,
-    bytes: UserCounts,
+    one_bytes_max: usize,
+    bytes: Arc<Budget>,
+}
+
+impl Default for Buffered {
+    fn default() -> Self {
+        Self::new(OutboxLimits::default())
+    }
 }
 
 impl Buffered {
     /// Starts with a total of zero.
     #[must_use]
     pub fn new(limits: OutboxLimits) -> Self {
-        Self { limits, ..Self::default() }
+        let bytes = Arc::new(Budget::new(limits.all_bytes_max));
+        Self { one_bytes_max: limits.one_bytes_max, bytes }
     }
 
     /// Returns the total bytes in buffers above 64 KiB.
@@ -65,39 +70,30 @@ impl Buffered {
     #[must_use]
     pub fn fits(&self, counted: &Held, held: usize, size: usize) -> bool {
         let held = held + size;
-        if held > self.limits.one_bytes_max {
-            return false;
-        }
-        if held <= FREE_BYTES {
-            return true;
-        }
-        let (all, all_bytes_max) = self.total_and_limit(counted);
-        all + size <= all_bytes_max
+        let fits_share = || {
+            let share = counted.share();
+            share.own + size <= self.limit_of(share)
+        };
+        held <= self.one_bytes_max && (held <= FREE_BYTES || fits_share())
     }
 
-    /// Returns the fill level of a buffer that holds `bytes`.
+    /// Returns the fill level of a buffer that holds `bytes`, or that of its share if it is higher.
     #[must_use]
     pub fn fill(&self, counted: &Held, bytes: usize) -> Fill {
-        let one_bytes_max = self.limits.one_bytes_max;
-        let (all, all_bytes_max) = match bytes > FREE_BYTES {
-            true => self.total_and_limit(counted),
-            false => (0, self.limits.all_bytes_max),
-        };
-        if bytes >= one_bytes_max || all >= all_bytes_max {
-            Fill::Full
-        } else if bytes >= one_bytes_max / 4 * 3 || all >= all_bytes_max / 4 * 3 {
-            Fill::High
-        } else {
-            Fill::Low
+        let of_buffer = Fill::of(bytes, self.one_bytes_max);
+        if bytes <= FREE_BYTES {
+            return of_buffer;
         }
+        let share = counted.share();
+        of_buffer.max(Fill::of(share.own, self.limit_of(share)))
     }
 
-    /// The bytes of a buffer's user and its share, or else those of the node and their limit.
-    fn total_and_limit(&self, counted: &Held) -> (usize, usize) {
-        let (all, limit) = (self.bytes(), self.limits.all_bytes_max);
-        let Some(own) = counted.of_user() else { return (all, limit) };
-        // With at most half, one user does not bring the buffers without a share to `Fill::High`.
-        (own, share_of_user(limit, all.saturating_sub(own)).min(limit / 2))
+    /// A user gets at most half, because a tenth is less than one connection may need.
+    fn limit_of(&self, share: Share) -> usize {
+        match share.holder {
+            Holder::Rest => share.limit(),
+            _ => share.limit().min(self.bytes.limit() / 2),
+        }
     }
 
     /// Updates the totals for a buffer that now holds `bytes`. It counts only after [`Self::assign`].
@@ -107,9 +103,8 @@ impl Buffered {
 
     /// Counts a buffer against the share of this user from now on, or against no share.
     pub fn assign(&self, counted: &mut Held, user: Option<&str>) {
-        let bytes = counted.amount();
-        *counted = self.bytes.open(user);
-        counted.resize(bytes);
+        *counted = Held::new(self.bytes.clone(), counted.amount());
+        counted.add_holder(Holder::user(user));
     }
 }
 
@@ -135,6 +130,18 @@ pub enum Fill {
     High,
     /// Full.
     Full,
+}
+
+impl Fill {
+    fn of(bytes: usize, limit: usize) -> Self {
+        if bytes >= limit {
+            Self::Full
+        } else if bytes >= limit / 4 * 3 {
+            Self::High
+        } else {
+            Self::Low
+        }
+    }
 }
 
 /// A bounded buffer and the connection that drains it.
@@ -176,7 +183,8 @@ impl Outbox {
     /// An outbox without a connection.
     #[must_use]
     pub fn new(all: Arc<Buffered>) -> Self {
-        let state = State { held: all.bytes.open(None), ..State::default() };
+        let mut state = State::default();
+        all.assign(&mut state.held, None);
         Self { all, state: Mutex::new(state), has_space: Notify::new() }
     }
 
@@ -275,7 +283,7 @@ impl Outbox {
     /// Whether the buffer is full; then `has_space` is notified when that changes.
     fn is_awaited(&self) -> bool {
         let mut state = self.lock();
-        let is_full = state.bytes() >= self.all.limits.one_bytes_max;
+        let is_full = state.bytes() >= self.all.one_bytes_max;
         state.is_awaited = is_full && state.connection.is_some();
         state.is_awaited
     }

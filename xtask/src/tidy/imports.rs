@@ -15,7 +15,7 @@ const CYCLE_FILES_MAX: usize = 3;
 const ORDER: &[(&str, &str)] = &[
     ("atoll_client_lite", "rpc kv locks stream txn subjects work admin job backup"),
     ("atoll_node", "config health records strict leaderless lane offline"),
-    ("atoll_runtime", "fnv config diagnostics driver job"),
+    ("atoll_runtime", "fnv config shares diagnostics driver job"),
     ("atoll_service", "systemd tasks gateway instance serve dev"),
 ];
 

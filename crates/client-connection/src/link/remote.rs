@@ -4,11 +4,12 @@
 //! asks the nodes that it is connected to for a relayed session, and uses that until the direct way
 //! works again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use atoll_api::UserHash;
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
@@ -296,7 +297,13 @@ impl RemoteLink {
         }
         let theirs = opened.metadata().get(MESSAGE_BYTES_MAX).and_then(|v| v.to_str().ok());
         let bytes_max = bytes_max.min(theirs.and_then(|v| v.parse().ok()).unwrap_or(usize::MAX));
-        let calls = RemoteCalls { frames, bytes_max, started: Instant::now(), unrepeatable: None };
+        let calls = RemoteCalls {
+            frames,
+            bytes_max,
+            started: Instant::now(),
+            unrepeatable: None,
+            users: BTreeMap::new(),
+        };
         Ok((calls, opened.into_inner()))
     }
 }
@@ -310,6 +317,8 @@ struct RemoteCalls {
     bytes_max: usize,
     /// Zero of the clock on which deadlines are encoded.
     started: Instant,
+    /// See [`CallSink::name_users`].
+    users: BTreeMap<u64, UserHash>,
 }
 
 impl RemoteCalls {
@@ -324,7 +333,11 @@ impl RemoteCalls {
             deadline: Time::ZERO.after(deadline),
             body: call.body,
         };
-        let wire = encode_call(request, now)?.encode_to_vec();
+        let mut encoded = encode_call(request, now)?;
+        if let Some(user) = self.users.get(&encoded.id) {
+            encoded.user = Some(user.0);
+        }
+        let wire = encoded.encode_to_vec();
         let bytes = wire.len() + CALL_OVERHEAD;
         if bytes > self.bytes_max {
             let max = self.bytes_max;
@@ -341,6 +354,10 @@ impl RemoteCalls {
 }
 
 impl CallSink for RemoteCalls {
+    fn name_users(&mut self, users: BTreeMap<u64, UserHash>) {
+        self.users = users;
+    }
+
     fn send<'a>(
         &'a mut self,
         calls: &'a mut Vec<Call>,
@@ -370,6 +387,9 @@ impl CallSink for RemoteCalls {
                 }
                 size += bytes;
                 frame.push(wire);
+            }
+            if !self.users.is_empty() {
+                self.users.clear();
             }
             if !frame.is_empty() {
                 self.send_frame(frame).await?;

@@ -20,7 +20,7 @@ use atoll_api::{Event, PartKey};
 use atoll_base::{Code, Failure, KeyspaceId, NodeId, Revision, Role, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
-use atoll_client_connection::observer::{HeldBytes, inherited};
+use atoll_client_connection::observer::{HeldBytes, ends_new_watch, inherited};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
 use bytes::Bytes;
@@ -429,6 +429,9 @@ impl ShardWatch {
             match end {
                 End::Dropped => return Ok(()),
                 End::Again(memory) => reserved = memory,
+                End::Failed(failure) if self.on_started.is_some() && ends_new_watch(&failure) => {
+                    return Err(failure);
+                }
                 End::Failed(failure) | End::NoMemory(failure) => {
                     // The stream may have started, and then outlived `deadline`.
                     let inner = self.keyspace.inner();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll_api::{Leadership, LockOp, Mode};
 use atoll_base::Failure;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
+use atoll_client_connection::observer::ends_new_watch;
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
 use bytes::Bytes;
@@ -188,9 +189,7 @@ impl Observation {
             let route = route.clone();
             self.stream = None;
             if let Some(failure) = failure {
-                let deadline = Instant::now() + WAIT_MAX;
-                let inner = self.keyspace.inner();
-                inner.after(failure, &mut self.call, &route, deadline).await?;
+                self.after(failure, &route, Instant::now() + WAIT_MAX).await?;
             }
         }
     }
@@ -203,8 +202,21 @@ impl Observation {
         let body = RequestBody::Observe { lock: self.name.clone() };
         match inner.watch(&route, body, deadline) {
             Ok(stream) => self.stream = Some((stream, route)),
-            Err(failure) => inner.after(failure, &mut self.call, &route, deadline).await?,
+            Err(failure) => self.after(failure, &route, deadline).await?,
         }
         Ok(())
+    }
+
+    /// Returns the failure if it ends the call, and otherwise prepares the next attempt.
+    async fn after(
+        &mut self,
+        failure: Failure,
+        route: &Route,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if self.last.is_none() && ends_new_watch(&failure) {
+            return Err(failure);
+        }
+        self.keyspace.inner().after(failure, &mut self.call, route, deadline).await
     }
 }

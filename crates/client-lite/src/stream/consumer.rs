@@ -18,7 +18,7 @@ use atoll_api::refusal::Refusal;
 use atoll_api::{JoinOp, StreamOp, StreamReply, Worker};
 use atoll_base::{Code, Failure, Feature, Happened};
 use atoll_client_connection::link::BoxFuture;
-use atoll_client_connection::observer::CallMemory;
+use atoll_client_connection::observer::{CallMemory, for_same_user};
 use atoll_cluster::catalog::partitions::Partitions;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -173,7 +173,8 @@ impl ConsumerBuilder {
                 let (stop, stopped) = oneshot::channel();
                 let memory = CallMemory::current();
                 let poller = Poller { builder, at, sender, bytes, memory, away_since };
-                let task = tokio::spawn(poller.run(membership, ack_task, (stopped, client_closed)));
+                let polls = poller.run(membership, ack_task, (stopped, client_closed));
+                let task = tokio::spawn(for_same_user(polls));
                 Ok::<_, Failure>(Member { acks, stop, task })
             };
             let members = join_all((0..).zip(builders).map(join)).await;

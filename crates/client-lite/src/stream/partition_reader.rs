@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use atoll_api::MessagePage;
 use atoll_base::{Code, Failure};
+use atoll_client_connection::observer::for_same_user;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{MessagesQuery, ReadFrom};
 use futures_util::future::try_join_all;
@@ -111,7 +112,7 @@ impl PartitionReader {
         }
         let mut cursor = self.cursors[at].clone();
         (cursor.query.limit, cursor.query.waits) = (1, true);
-        self.polls.spawn(async move {
+        self.polls.spawn(for_same_user(async move {
             loop {
                 match cursor.fetch().await.map(|page| page.is_some()) {
                     Ok(false) => continue,
@@ -120,7 +121,7 @@ impl PartitionReader {
                 }
                 return at;
             }
-        });
+        }));
     }
 
     pub(super) fn partition(&self) -> u32 {

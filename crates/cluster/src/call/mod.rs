@@ -28,6 +28,9 @@ use crate::leaderless::LeaderlessOp;
 use crate::request::RequestBody;
 use crate::retry::{Attempts, Decision, Repeatable, RetryBudget, RetryPolicy, Target};
 
+/// How a node ends its refusal of an item beyond a user's share.
+pub const BEYOND_SHARE: &str = "on this node, which is the share of one user";
+
 /// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
 /// unnoticed.
 const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -188,7 +191,7 @@ impl Call {
         Self { ends_on: Some(code), ..self }
     }
 
-    /// Does not wait for a rate quota, unless an earlier attempt may have changed data.
+    /// Does not wait for a rate quota or a share, unless an earlier attempt may have changed data.
     pub fn end_at_quota(&mut self) {
         self.ends_at_quota = true;
     }
@@ -346,7 +349,8 @@ impl Call {
             }
             _ if self.ends_at_quota
                 && is_certain
-                && matches!(Refusal::of(&failure), Some(Refusal::RateQuota { .. })) =>
+                && (matches!(Refusal::of(&failure), Some(Refusal::RateQuota { .. }))
+                    || is_beyond_share(&failure)) =>
             {
                 Next::end(failure)
             }
@@ -394,6 +398,12 @@ impl Next {
     fn end(failure: Failure) -> Self {
         Self { end: Some(failure), ..Self::AT_ONCE }
     }
+}
+
+/// Whether a node has refused a watch or a waiting call because its user has its share.
+#[must_use]
+pub fn is_beyond_share(failure: &Failure) -> bool {
+    failure.code == Code::Overloaded && failure.message.contains(BEYOND_SHARE)
 }
 
 /// The failure of a transaction whose keys have to be divided again.

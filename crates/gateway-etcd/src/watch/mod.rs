@@ -17,12 +17,13 @@ use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::observer::CallMemory;
 use atoll_cluster::auth::Action;
+use atoll_cluster::call::is_beyond_share;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::refusal::{self, refused};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::{Resource, ShareGuard};
+use atoll_runtime::diagnostics::ListedWatch;
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::stub::etcdserverpb::watch_server;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -116,7 +117,7 @@ struct Open {
     /// The catch-up task.
     task: Option<JoinHandle<()>>,
     call: Arc<CallContext>,
-    _listed: ShareGuard,
+    _listed: ListedWatch,
 }
 
 impl Open {
@@ -324,12 +325,7 @@ impl Watches {
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
-            // Only a watch outside the shared feed takes a place in the shard.
-            let share = match self.take_share().await {
-                Ok(share) => share,
-                Err(failure) => return self.refuse(id, failure.message).await,
-            };
-            let watch = match start(&self.call, &open.params, from).await {
+            let watch = match self.start_alone(&open.params, from).await {
                 Ok(watch) => watch,
                 Err(failure) => return self.not_started(id, &failure).await,
             };
@@ -337,26 +333,28 @@ impl Watches {
             let from = watch.from().values().next().copied().unwrap_or_default();
             open.params.position.advance(from.prev());
             let task = open.catch_up_watch().run(watch);
-            open.start_task(async move {
-                task.await;
-                drop(share);
-            });
+            open.start_task(task);
         }
         self.open.insert(id, open);
         Ok(())
     }
 
-    /// Waits a while for the user's share: after a restart many watches resume at once, and each
-    /// needs it only until it has caught up.
+    /// Starts a watch outside the shared feed. It waits a while for the user's share: after a restart
+    /// many watches resume at once, and each needs it only until it has caught up.
     ///
     /// The stream does nothing else meanwhile, so all its watches share one deadline.
-    async fn take_share(&mut self) -> Result<ShareGuard, Failure> {
-        let requester = self.login.requester();
+    async fn start_alone(
+        &mut self,
+        params: &WatchParams,
+        from: Option<Revision>,
+    ) -> Result<atoll_client::Watch, Failure> {
         self.share_deadline.take_if(|end| end.elapsed() > SHARE_WAIT);
         let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
         loop {
-            match requester.take_share(Resource::GatewayWatches(self.keyspace.clone()), 1) {
-                Err(_) if Instant::now() < end => tokio::time::sleep(SHARE_RETRY_PAUSE).await,
+            match start(&self.call, params, from).await {
+                Err(failure) if is_beyond_share(&failure) && Instant::now() < end => {
+                    tokio::time::sleep(SHARE_RETRY_PAUSE).await;
+                }
                 result => return result.inspect(|_| self.share_deadline = None),
             }
         }
@@ -381,7 +379,7 @@ impl Watches {
             fragment_bytes_max: request.fragment.then_some(self.bytes_max),
             task: None,
             call: self.call.clone(),
-            _listed: ShareGuard::default().listed(&self.login.remote().connection),
+            _listed: self.login.remote().connection.list_watch(),
         }
     }
 

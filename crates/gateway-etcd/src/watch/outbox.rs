@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 
 use atoll_base::Revision;
 use atoll_client::observer::{CallMemory, Fetch, HeldBytes};
-use atoll_runtime::diagnostics::ResponseMemory;
 use atoll_runtime::mutex::lock;
+use atoll_runtime::shares::ResponseMemory;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use tokio::sync::Notify;

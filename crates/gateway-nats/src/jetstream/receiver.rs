@@ -6,8 +6,8 @@ use std::time::Duration;
 use atoll_api::message_ttl::format_seconds;
 use atoll_client::pull::PullInfo;
 use atoll_cluster::subjects::Message;
-use atoll_runtime::diagnostics::ShareGuard;
 use atoll_runtime::driver::Subjects;
+use atoll_runtime::shares::Held;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ pub(super) struct PullPermit {
     /// Whether the node is stopping.
     pub(super) stop: watch::Receiver<bool>,
     /// Counts it against the limit of its node and the share of its user.
-    pub(super) _counted: (OwnedSemaphorePermit, ShareGuard),
+    pub(super) _counted: (OwnedSemaphorePermit, Option<Held>),
 }
 
 /// The body of `CONSUMER.MSG.NEXT`. Durations are nanoseconds.

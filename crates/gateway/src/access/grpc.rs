@@ -4,25 +4,21 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Check, Rights};
-use atoll_runtime::diagnostics::{Requester, Resource, ShareGuard, weight_of_key_bytes};
+use atoll_runtime::shares::{Held, Resource};
 use atoll_transport::link::PEER_ADDRESS_METADATA;
 use atoll_transport::status::to_status;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use bytes::Bytes;
 use hyper::body::Frame;
-use prost::Message as _;
-use prost_reflect::DynamicMessage;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::body::Revocable;
 use super::{Access, Login, Stage};
-use crate::etcd::methods::descriptor;
 use crate::etcd::refusal;
 use crate::etcd::translate::KEYSPACE_METADATA;
 use crate::frames::peek;
-use crate::keyspace_name::KeyspaceName;
 use crate::method::{self, CheckInput, Length, Need, ROOT, Rule};
 use crate::response::OutgoingBody;
 
@@ -96,20 +92,22 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         (message, body) = peek(body, login.access().message_bytes_max).await?;
     }
     let call = Checked::new(login, &head, need, message);
-    let length = method.map_or(Length::Short, |method| method.length);
+    let stays_open = method.is_some_and(|method| method.depends_on_others());
     if is_unary {
         call.check().await?;
-        let _share = call.take_share(length)?;
+        let _share = if stays_open { call.take_share()? } else { None };
         return Ok(service(Request::from_parts(head, body)).await);
     }
     // Both directions end (ACCESS-3): a client that reads no responses could continue to send.
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
-    let share = call.take_share(length)?;
+    let share = if stays_open { call.take_share()? } else { None };
+    let is_watch = method.is_some_and(|method| method.length == Length::Watches);
+    let listed = is_watch.then(|| call.login.remote().connection.list_watch());
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
     let trailers = async move {
-        let _share = share;
+        let _counted = (share, listed);
         let mut trailers = HeaderMap::new();
         Some(responses_end.await.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
     };
@@ -170,41 +168,9 @@ impl Checked {
         }
     }
 
-    /// The keyspace of a call that works on one.
-    fn keyspace(&self) -> String {
-        if !self.uri.path().starts_with("/atoll.") {
-            return self.keyspace_for_etcd().to_owned();
-        }
-        // A message may repeat the field. Encoded anew, it has only the name that was checked.
-        let method = descriptor(self.uri.path());
-        let decoded =
-            method.and_then(|it| DynamicMessage::decode(it.input(), self.message.clone()).ok());
-        let message = decoded.map(|it| it.encode_to_vec()).unwrap_or_default();
-        KeyspaceName::InMessage(self.uri.clone()).read(&message).unwrap_or_default()
-    }
-
-    /// Counts a call that is one watch, or that may wait for a lock or for messages.
-    fn take_share(&self, length: Length) -> Result<ShareGuard, Status> {
-        // Finding the keyspace decodes the message again, which callers without shares are spared.
-        let take = |requester: &Requester, resource: fn(String) -> Resource, weight| match requester
-            .user_with_share()
-        {
-            Some(_) => requester.take_share(resource(self.keyspace()), weight),
-            None => Ok(ShareGuard::default()),
-        };
-        let taken = match length {
-            Length::Short | Length::Long | Length::Follows => Ok(ShareGuard::default()),
-            Length::Waits | Length::FollowsMessages => {
-                take(&self.login.requester(), Resource::GatewayWaits, 1)
-            }
-            Length::Watches => {
-                // The message may have only the first key, from which the last one follows.
-                let weight = weight_of_key_bytes(2 * self.message.len());
-                let requester = self.login.requester();
-                let taken = take(&requester, Resource::GatewayWatches, weight);
-                taken.map(|guard| guard.listed(&requester.connection))
-            }
-        };
+    /// Counts a call that waits or watches.
+    fn take_share(&self) -> Result<Option<Held>, Status> {
+        let taken = self.login.requester().take_share(Resource::GatewayCalls, 1);
         taken.map_err(|failure| status(&self.login, self.uri.path(), &failure))
     }
 

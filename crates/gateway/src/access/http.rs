@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Denied, Level, Secret};
-use atoll_runtime::diagnostics::{Api, ObservedCall, Record, RequestKind, Resource, Scope};
+use atoll_runtime::diagnostics::{Api, ObservedCall, Record, RequestKind, Scope};
+use atoll_runtime::shares::Resource;
 use atoll_transport::TlsIdentity;
 use axum::extract::{Request, State};
 use axum::http::header::AUTHORIZATION;

@@ -13,6 +13,7 @@ use atoll_cluster::auth::{
 };
 use atoll_runtime::diagnostics::{Connection, Port, Requester, Role};
 use atoll_runtime::mutex::lock;
+use atoll_runtime::shares::Holder;
 use atoll_transport::TlsIdentity;
 use atoll_transport::link::{MEMBER_METADATA, NODE_CLAIM};
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
@@ -358,7 +359,7 @@ impl Login {
             if access.auth()?.users.get(user).is_some_and(is_known) {
                 break None;
             }
-            match access.nats_shares.take(user) {
+            match access.nats_shares.take(Holder::user(Some(user)), None, 1) {
                 Ok(share) => break Some((share, access.nats_hashes.acquire().await)),
                 Err(_) => tokio::time::sleep(OVERLOAD_PAUSE).await,
             }

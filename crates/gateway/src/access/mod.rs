@@ -22,7 +22,6 @@ pub mod grpc;
 pub mod http;
 mod leases;
 mod login;
-mod login_shares;
 mod own_password;
 mod quotas;
 mod scraper;
@@ -42,6 +41,7 @@ use atoll_cluster::auth::{Auth, AuthMode, Rights, UserRecord};
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
+use atoll_runtime::shares::{Budget, Holder};
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, watch};
 
@@ -50,7 +50,6 @@ pub use self::confirm::Stage;
 use self::floor::Floor;
 pub use self::leases::{LeftOut, in_order};
 pub use self::login::{Login, Remote};
-use self::login_shares::LoginShares;
 pub use self::session::{SessionAccess, Verdict};
 use self::verified::Verified;
 pub use self::viewer::Viewer;
@@ -81,8 +80,10 @@ pub struct Access {
     hashes_admitted: Semaphore,
     hashes_running: Arc<Semaphore>,
     nats_hashes: Semaphore,
-    hash_shares: LoginShares,
-    nats_shares: LoginShares,
+    /// Logins count by the name that they claim, so that many programs with an outdated password
+    /// don't fill the queue. Unknown names count too, so a refusal does not tell which users exist.
+    hash_shares: Arc<Budget>,
+    nats_shares: Arc<Budget>,
     verified: Arc<Verified>,
     audit: Audit,
 }
@@ -118,8 +119,8 @@ impl Access {
             hashes_admitted: Semaphore::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
             hashes_running: Arc::new(Semaphore::new(HASHES_RUNNING_MAX)),
             nats_hashes: Semaphore::new(NATS_HASHES_MAX),
-            hash_shares: LoginShares::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
-            nats_shares: LoginShares::new(NATS_HASHES_MAX),
+            hash_shares: Arc::new(Budget::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX)),
+            nats_shares: Arc::new(Budget::new(NATS_HASHES_MAX)),
             verified: Arc::new(Verified::new()),
             audit: Audit::new(registry),
         })
@@ -163,7 +164,11 @@ impl Access {
         user: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let _share = self.hash_shares.take(user)?;
+        let _share = self.hash_shares.take(Holder::user(Some(user)), None, 1).map_err(|share| {
+            let text =
+                format!("login refused: {} are waiting, which is the share of one user", share.own);
+            Failure::new(Code::Overloaded, text)
+        })?;
         let _admitted = self.hashes_admitted.try_acquire().map_err(|_| {
             let text =
                 format!("login refused: {HASHES_WAITING_MAX} are waiting, which is the limit");

@@ -111,8 +111,8 @@ async fn respond<F: Future<Output = Response<OutgoingBody>>>(
         return response;
     }
     let metadata = metadata(&head.headers);
-    let requester = Some(remote.requester(&metadata));
-    let budget = CallerBudget { node: remote.access.ctx.request_budget.clone(), requester };
+    let holder = remote.requester(&metadata).holder;
+    let budget = CallerBudget { node: remote.access.ctx.request_budget.clone(), holder };
     let requests = Requests::new((dialect, &method), &head.headers, body, budget, bytes_max(path));
     let request_error = Arc::<OnceLock<Status>>::default();
     let mut request = match requests.into_body(request_error.clone()).await {

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
+use atoll_runtime::shares::{Held, Pool, RequestBudget};
 use atoll_transport::status::to_status;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_LENGTH;
@@ -87,7 +87,7 @@ impl Requests {
         self.dialect.read(self.schema.clone(), text).await.map(Some)
     }
 
-    async fn read_message(&mut self) -> Result<(Bytes, Option<Reservation>), Status> {
+    async fn read_message(&mut self) -> Result<(Bytes, Option<Held>), Status> {
         let (mut scanner, mut reservation, mut reserved) = (Scanner::default(), None, 0);
         let mut escapes = Escapes::default();
         loop {
@@ -102,8 +102,7 @@ impl Requests {
             let bytes = bytes.min(self.bytes_max.max(self.read.len()));
             if bytes > reserved {
                 drop(reservation.take());
-                let requester = self.budget.requester.as_deref();
-                let larger = self.budget.node.reserve_exact(Pool::Streams, bytes, requester);
+                let larger = self.budget.reserve(Pool::Streams, bytes);
                 (reservation, reserved) = (Some(larger.map_err(|f| to_status(&f))?), bytes);
             }
             if let Some(end) = end {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_runtime::driver::RequestBudget;
+use atoll_runtime::shares::RequestBudget;
 use bytes::Bytes;
 use hyper::body::Body as _;
 use tokio::time::{Instant, timeout};

@@ -52,13 +52,11 @@ pub(crate) enum Length {
     Short,
     /// Its work takes long by its nature.
     Long,
-    /// It waits for another client, and counts against its user's share of waiting calls.
+    /// It waits for another client.
     Waits,
     /// It stays open for what other clients do, and each of its reads should be quick.
     Follows,
-    /// As `Follows`, and the call counts against its user's share of waiting calls.
-    FollowsMessages,
-    /// As `Follows`, and the call counts against its user's share of watches.
+    /// As `Follows`, and the list of clients shows the call as a watch.
     Watches,
 }
 
@@ -79,14 +77,14 @@ impl Method {
     pub(crate) fn depends_on_others(self) -> bool {
         match self.length {
             Length::Short | Length::Long => false,
-            Length::Waits | Length::Follows | Length::FollowsMessages | Length::Watches => true,
+            Length::Waits | Length::Follows | Length::Watches => true,
         }
     }
 
     /// Whether a call that takes long stays out of the slow log.
     pub(crate) fn may_take_long(self) -> bool {
         match self.length {
-            Length::Short | Length::Follows | Length::FollowsMessages | Length::Watches => false,
+            Length::Short | Length::Follows | Length::Watches => false,
             Length::Long | Length::Waits => true,
         }
     }

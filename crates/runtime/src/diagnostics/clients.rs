@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, LeaseId, NodeId};
-use atoll_transport::limits::share_of_user;
+use atoll_transport::budget::share_of;
 use atoll_wire::v1 as pb;
 use tokio::sync::Notify;
 
@@ -75,6 +75,9 @@ pub struct Connection {
     activity: Mutex<Activity>,
 }
 
+/// Shows a watch in the list of clients until it is dropped.
+pub struct ListedWatch(Arc<Connection>);
+
 struct Activity {
     /// One bit for each [`Api`].
     apis: u8,
@@ -110,6 +113,13 @@ impl Connection {
     pub(super) fn describe(&self, node: NodeId, user: &str) -> pb::Requester {
         let (address, name) = (self.address.clone(), self.name.get().cloned().unwrap_or_default());
         pb::Requester { node: node.0, connection: self.number, address, name, user: user.into() }
+    }
+
+    /// Adds a watch to those that the list of clients shows.
+    #[must_use]
+    pub fn list_watch(self: &Arc<Self>) -> ListedWatch {
+        self.watches.fetch_add(1, Relaxed);
+        ListedWatch(self.clone())
     }
 
     /// Adds to the rates.
@@ -172,6 +182,12 @@ impl Connection {
     }
 }
 
+impl Drop for ListedWatch {
+    fn drop(&mut self) {
+        self.0.watches.fetch_sub(1, Relaxed);
+    }
+}
+
 /// The connections of the client port and of the NATS port.
 pub struct Clients {
     /// The limit of each port.
@@ -222,7 +238,7 @@ impl Table {
     fn used_up_share(&self, port: Port, user: &str, connections_max: usize) -> Option<usize> {
         let own = self.by_user.get(&(port, user.to_owned())).map_or(0, BTreeSet::len);
         let others = self.by_port[port as usize] - own;
-        let share = share_of_user(connections_max, others);
+        let share = share_of(connections_max.saturating_sub(others));
         (own >= share).then_some(share)
     }
 }

@@ -12,9 +12,6 @@
 //!   deletions, changes of the catalog ─> changes ─> events <─ leaders, peers
 //! ```
 //!
-//! The shares of connections, watches, waiting calls and memory are here too, because they go by
-//! the [`Requester`].
-//!
 //! Invariants:
 //! - DIAGNOSTICS-1 Every table has a fixed bound, and no label of a metric comes from a client.
 //! - DIAGNOSTICS-2 No value is recorded, and no key on a node that its region policy excludes.
@@ -28,24 +25,16 @@ mod keys;
 mod latency;
 mod observed_call;
 mod record;
-pub(crate) mod response_memory;
 mod sampler;
-pub(crate) mod shares;
 mod slow_log;
 mod state;
 mod traces;
-mod user_shares;
 
-pub use self::clients::{Api, Connection, Port};
+pub use self::clients::{Api, Connection, ListedWatch, Port};
 pub use self::events::Kind;
 pub use self::hot_keys::caller_of;
 pub use self::key_calls::{KeyCall, KeyCallCounter};
 pub(crate) use self::observed_call::SharedWork;
 pub use self::observed_call::{Background, ObservedCall, Scope};
 pub use self::record::{Record, RequestKind};
-pub use self::response_memory::{CallerMemory, Recipient, ResponseMemory};
 pub use self::state::{Diagnostics, Requester, Role};
-pub use self::user_shares::{
-    DISPATCHERS_MAX, PULLS_MAX, Resource, ShareGuard, VIEWS_MAX, weight_of_key_bytes,
-    weight_of_watch,
-};

@@ -12,9 +12,9 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use super::changes;
 use super::clients::Api;
 use super::record::{Record, Work, note_leases, on_request};
-use super::response_memory::{CallerBytes, Recipient, ResponseMemory};
-use super::state::Diagnostics;
+use super::state::{Diagnostics, Requester};
 use crate::mutex::lock;
+use crate::shares::{CallerMemory, Recipient, Resource, ResponseMemory};
 
 /// What one record of a call covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,7 +73,7 @@ pub struct ObservedCall {
     scope: Scope,
     state: Mutex<(Record, Attempts)>,
     /// What waits for the client, if the call is a stream.
-    stream: Option<CallerBytes>,
+    stream: Option<Arc<CallerMemory>>,
     growth_factor: OnceLock<usize>,
 }
 
@@ -87,7 +87,7 @@ impl ObservedCall {
     /// Describes a call that has yet to run.
     #[must_use]
     pub fn new(record: Record, scope: Scope) -> Arc<Self> {
-        let stream = (scope == Scope::EachRequest).then(CallerBytes::default);
+        let stream = (scope == Scope::EachRequest).then(Arc::default);
         Arc::new(Self {
             scope,
             stream,
@@ -104,8 +104,8 @@ impl ObservedCall {
     /// Counts a response of the call against the shares of its keyspace, connection and user.
     pub fn count_response(&self, bytes: usize) -> ResponseMemory {
         let (record, attempts) = &*lock(&self.state);
-        let recipient =
-            Recipient { requester: Some(&record.requester), shard: attempts.last_shard };
+        let shard = attempts.last_shard.filter(|_| !ResponseMemory::is_plentiful(bytes));
+        let recipient = recipient(&record.requester, shard);
         match &self.stream {
             Some(stream) => recipient.count(bytes).of_stream(stream),
             None => recipient.count(bytes),
@@ -144,6 +144,29 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
     record.work = Work::default();
 }
 
+fn recipient(requester: &Requester, shard: Option<ShardId>) -> Recipient {
+    let keyspace = shard.and_then(|shard| requester.diagnostics.keyspace_of(shard));
+    Recipient { caller: requester.holder, keyspace }
+}
+
+/// For the tasks that a call leaves behind. It only counts their watches and waiting calls.
+impl Observer for Requester {
+    fn user_with_share(&self) -> Option<Arc<str>> {
+        self.user_with_share().map(Arc::from)
+    }
+
+    fn take_share(&self, shard: ShardId, body: &RequestBody) -> Result<HeldBytes, Failure> {
+        let (resource, weight) = Resource::of_request(shard, body);
+        Ok(self.take_share(resource, weight)?.map(HeldBytes::new).unwrap_or_default())
+    }
+
+    fn on_request(&self, _: ShardId, _: &RequestBody) -> Option<OnResponse> {
+        None
+    }
+
+    fn on_end(&self, _: Option<&Response>, _: StageTimes) {}
+}
+
 impl Observer for ObservedCall {
     fn user_of_commands(&self) -> Option<Arc<str>> {
         lock(&self.state).0.requester.user_of_commands()
@@ -151,6 +174,15 @@ impl Observer for ObservedCall {
 
     fn user_with_share(&self) -> Option<Arc<str>> {
         lock(&self.state).0.requester.user_with_share().map(Arc::from)
+    }
+
+    fn take_share(&self, shard: ShardId, body: &RequestBody) -> Result<HeldBytes, Failure> {
+        Observer::take_share(&*lock(&self.state).0.requester, shard, body)
+    }
+
+    fn user_only(&self) -> Option<Arc<dyn Observer>> {
+        let requester = lock(&self.state).0.requester.clone();
+        requester.user_with_share().is_some().then_some(requester)
     }
 
     fn is_awaited(&self) -> bool {
@@ -170,16 +202,15 @@ impl Observer for ObservedCall {
             return None;
         }
         let (record, _) = &*lock(&self.state);
-        Recipient { requester: Some(&record.requester), shard: Some(shard) }.refusal(response)
+        recipient(&record.requester, Some(shard)).refusal(response)
     }
 
     fn has_room(&self, bytes: usize, fetch: Fetch) -> bool {
-        if !ResponseMemory::is_counted(bytes) || !ResponseMemory::has_shares() {
+        if !ResponseMemory::is_counted(bytes) || ResponseMemory::is_plentiful(0) {
             return true;
         }
         let (record, attempts) = &*lock(&self.state);
-        let recipient =
-            Recipient { requester: Some(&record.requester), shard: attempts.last_shard };
+        let recipient = recipient(&record.requester, attempts.last_shard);
         let stream = self.stream.as_ref().filter(|_| fetch == Fetch::Ahead);
         recipient.has_room(bytes) && stream.is_none_or(|it| recipient.may_read_ahead(it))
     }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use atoll_api::UserHash;
 use atoll_base::{Failure, NodeId, ShardId};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::region::Region;
@@ -15,9 +16,9 @@ use super::keys::Keys;
 use super::latency::Latencies;
 use super::slow_log::SlowLog;
 use super::traces::Traces;
-use super::user_shares::{Resource, ShareGuard, UserShares};
 use crate::config::NodeConfig;
 use crate::mutex::lock;
+use crate::shares::{Held, Holder, ItemBudgets, Resource};
 
 /// Everything that a node records.
 pub struct Diagnostics {
@@ -36,7 +37,8 @@ pub struct Diagnostics {
     pub(super) hot_keys: HotKeys,
     pub(super) slow_log: SlowLog,
     pub(super) traces: Option<Traces>,
-    shares: UserShares,
+    /// The watches and other items that each [`Requester`] has.
+    pub items: ItemBudgets,
 }
 
 /// Which limits hold for the sender of a request.
@@ -63,6 +65,9 @@ pub struct Requester {
     pub(super) user: String,
     /// Which limits apply to the user.
     pub role: Role,
+    /// Whose share of memory its requests and responses use. Another node has no share, because it
+    /// calls for all of its clients.
+    pub holder: Holder,
 }
 
 impl Diagnostics {
@@ -79,7 +84,7 @@ impl Diagnostics {
             hot_keys: HotKeys::new(Instant::now()),
             slow_log: SlowLog::default(),
             traces: Traces::from_environment(config.node_id),
-            shares: UserShares::default(),
+            items: ItemBudgets::default(),
         }
     }
 
@@ -99,11 +104,11 @@ impl Diagnostics {
         lock(&self.catalog).clone()
     }
 
-    /// The name of the keyspace whose share a shard uses. A partition uses that of its stream.
-    pub fn keyspace_of(&self, shard: ShardId) -> Option<String> {
+    /// The keyspace whose share a shard uses. A partition uses that of its stream.
+    pub fn keyspace_of(&self, shard: ShardId) -> Option<Holder> {
         let catalog = self.catalog();
         let owner = catalog.owner(catalog.shard(shard)?.record.descriptor.keyspace);
-        catalog.keyspace_name(owner).map(str::to_owned)
+        catalog.keyspace_name(owner).map(Holder::keyspace)
     }
 
     pub(super) fn describe(&self, keys: &Keys) -> pb::RequestKeys {
@@ -135,11 +140,17 @@ impl Requester {
         role: Role,
     ) -> Arc<Self> {
         let user = user.unwrap_or(if role == Role::Node { NODE } else { "" }).to_owned();
+        let holder = match role {
+            Role::Limited => Holder::user(Some(&user)),
+            Role::Root | Role::Unlimited | Role::Pending => Holder::Connection(connection.number),
+            Role::Node => Holder::Rest,
+        };
         Arc::new(Self {
             diagnostics: diagnostics.clone(),
             connection: connection.clone(),
             user,
             role,
+            holder,
         })
     }
 
@@ -168,12 +179,10 @@ impl Requester {
     ///
     /// # Errors
     /// `Overloaded` if the item would exceed that share.
-    pub fn take_share(&self, resource: Resource, weight: usize) -> Result<ShareGuard, Failure> {
-        let Some(user) = self.user_with_share() else { return Ok(ShareGuard::default()) };
-        let is_gateway =
-            matches!(resource, Resource::GatewayWatches(_) | Resource::GatewayWaits(_));
-        let nodes = if is_gateway { self.diagnostics.catalog().nodes().count() } else { 1 };
-        self.diagnostics.shares.take(user, resource, weight, nodes)
+    pub fn take_share(&self, resource: Resource, weight: usize) -> Result<Option<Held>, Failure> {
+        let take =
+            |name| self.diagnostics.items.take(UserHash::of(name), Some(name), resource, weight);
+        self.user_with_share().map(take).transpose()
     }
 
     pub(super) fn describe(&self) -> pb::Requester {

@@ -82,7 +82,6 @@ pub use health::clock::Clock;
 pub use health::monitor::Fault;
 pub use in_process_endpoint::InProcessEndpoint;
 pub use limits::quotas::follow_quotas;
-pub use limits::request_budget::{Pool, RequestBudget, Reservation};
 pub use metrics::counts::{deprecated, described};
 pub use metrics::node_metrics::observe;
 pub use metrics::stream_stats::family;

@@ -36,7 +36,6 @@ use super::disk::records_file::RecordsFile;
 use super::disk::{format, generation};
 use super::health::clock::Clock;
 use super::health::monitor::HealthState;
-use super::limits::request_budget::RequestBudget;
 use super::metrics::counts::RaftCounts;
 use super::metrics::node_metrics::Metrics;
 use super::metrics::stream_stats::StreamStats;
@@ -48,6 +47,7 @@ use super::subjects::Subjects;
 use super::threads::{self, Running};
 use crate::config::NodeConfig;
 use crate::diagnostics::Diagnostics;
+use crate::shares::RequestBudget;
 use crate::spawn::{Scope, spawn};
 
 /// How long a stopping node waits for its leadership transfers.

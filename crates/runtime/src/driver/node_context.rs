@@ -23,7 +23,6 @@ use super::disk::disk_reserve::{Change, DiskReserve};
 use super::health::clock::Clock;
 use super::health::monitor::HealthState;
 use super::limits::quota_state::QuotaState;
-use super::limits::request_budget::RequestBudget;
 use super::limits::snapshot_pacer::SnapshotPacer;
 use super::metrics::counts::RaftCounts;
 use super::metrics::node_metrics::Metrics;
@@ -35,6 +34,7 @@ use super::queues::response_router::{Attached, ResponseRouter};
 use super::queues::work::{LogJob, MaintenanceJob};
 use super::subjects::Subjects;
 use crate::diagnostics::Diagnostics;
+use crate::shares::RequestBudget;
 
 /// The queues, registries and counters of one node. Nothing here blocks.
 pub struct NodeContext {

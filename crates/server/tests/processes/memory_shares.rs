@@ -142,10 +142,10 @@ async fn unread_json_counts_against_its_keyspace() {
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
     keys.put("medium", vec![0; 2 << 20]).await.unwrap();
 
-    // 240 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
+    // 256 MiB wait as gRPC, and twice 48 MiB as JSON, which is more than a socket buffers.
     let get = pb::GetRequest { key: "bitmap".into(), ..Default::default() }.encode_to_vec();
     let mut unread = Vec::new();
-    for _ in 0..30 {
+    for _ in 0..32 {
         let connection = Stalled::connect(&cluster).await;
         let response = connection.begin("/atoll.v1.Kv/Get", "", &get).await.await.unwrap();
         assert!(!response.headers().contains_key("grpc-status"));
@@ -217,7 +217,7 @@ async fn small_unread_responses_count_against_their_connection() {
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
     let get = |key: &'static str| pb::GetRequest { key: key.into(), ..Default::default() };
 
-    // With 120 MiB of large responses, about 550 small ones use up the share.
+    // With 120 MiB of large responses, about 1,300 small ones use up the share.
     let connection = Stalled::connect(&cluster).await;
     let mut unread = Vec::new();
     for _ in 0..15 {
@@ -295,6 +295,7 @@ async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
 
     // A second caller takes all that it can get, in the same keyspace.
     for n in 20..33 {
+        keys.put(format!("k{n}"), vec![0; 8 << 20]).await.unwrap();
         unread.push(replace(&other, format!("k{n}")).await);
     }
     assert!(has_succeeded(&unread[22]));

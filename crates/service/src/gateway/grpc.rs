@@ -5,8 +5,8 @@ mod reflection;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_client::Client;
 use atoll_client::link::LocalLink;
+use atoll_client::{Client, Options};
 use atoll_gateway::access::Access;
 use atoll_gateway::etcd::handled::HandledCalls;
 use atoll_gateway::in_flight::InFlight;
@@ -18,6 +18,7 @@ use atoll_gateway_etcd::Etcd;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::{InProcessEndpoint, NodeContext};
 use atoll_runtime::job::results_folder;
+use atoll_runtime::shares::GATEWAY_CALLS_MAX;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
 use tokio::net::TcpListener;
@@ -117,7 +118,8 @@ pub(crate) fn own_client(
     let members = &config.bootstrap.members;
     let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node == config.node_id);
     let others = others.iter().map(|m| &m.client).chain(&config.join);
-    let mut builder = ctx.client_builder(config).addresses(others);
+    let options = Options { waiting_max: GATEWAY_CALLS_MAX, ..Options::default() };
+    let mut builder = ctx.client_builder(config).options(options).addresses(others);
     for member in own {
         builder = builder.local(&member.client, link.clone());
     }

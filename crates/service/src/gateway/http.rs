@@ -9,7 +9,7 @@ use std::time::Duration;
 use atoll_gateway::accept::accept_all;
 use atoll_gateway::access::http::HttpPeer;
 use atoll_gateway::site::{Site, VERSION};
-use atoll_runtime::driver::{Pool, RequestBudget};
+use atoll_runtime::shares::{Holder, Pool, RequestBudget};
 use atoll_transport::{Callers, Tls, TlsIdentity};
 use axum::Router;
 use axum::extract::{Request, State};
@@ -161,7 +161,10 @@ pub(super) async fn limit_http(
     next: Next,
 ) -> Response {
     let bytes = request.body().size_hint().upper().map_or(usize::MAX, |bytes| bytes as usize);
-    match (bytes > 0).then(|| budget.reserve(Pool::Calls, bytes, None)).transpose() {
+    let bytes = budget.bytes_of_message(bytes);
+    // The user is not known yet, so all requests of this port have one share together.
+    let caller = Holder::user(Some("(http)"));
+    match (bytes > 0).then(|| budget.reserve(Pool::Calls, bytes, caller, || None)).transpose() {
         Ok(_reservation) => next.run(request).await,
         Err(failure) => ApiError::from(failure).into_response(),
     }

@@ -108,7 +108,9 @@ fn two_users_leave_buffers_to_a_third() {
     let mut first = fill("a");
     assert_eq!(all.fill(&first[0], MIB), Fill::Full);
     assert!(all.fits(&first[0], 0, FREE_BYTES));
-    assert_eq!(all.fill(&Held::default(), MIB), Fill::Low, "one user slows no other buffer");
+    let mut of_root = Held::default();
+    all.assign(&mut of_root, None);
+    assert_eq!(all.fill(&of_root, MIB), Fill::Low, "one user slows no other buffer");
     let (second, third) = (fill("b"), fill("c"));
     assert_eq!([first.len(), second.len(), third.len()], [128, 115, 11]);
 
@@ -116,7 +118,7 @@ fn two_users_leave_buffers_to_a_third() {
         all.assign(held, None);
     }
     assert_eq!(all.bytes(), 254 * MIB);
-    assert_eq!(all.bytes.open(Some("a")).of_user(), Some(0));
+    assert_eq!(all.bytes.share(Holder::user(Some("a"))).own, 0);
 }
 
 #[tokio::test]

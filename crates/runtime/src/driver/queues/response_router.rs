@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use atoll_cluster::{CallerId, ShardResponse};
 use atoll_wire::v1::StageTimes;
 use tokio::sync::mpsc;
 
-use crate::diagnostics::response_memory::{CallerBytes, ResponseMemory};
+use crate::shares::{CallerMemory, ResponseMemory};
 
 /// Responses for one caller.
 #[derive(Debug)]
@@ -49,9 +49,15 @@ impl Batch {
 /// The registered callers.
 #[derive(Debug)]
 pub(crate) struct ResponseRouter {
-    queues: RwLock<HashMap<CallerId, (mpsc::Sender<Batch>, CallerBytes)>>,
+    queues: RwLock<HashMap<CallerId, Queue>>,
     next: AtomicU64,
     batches_max: usize,
+}
+
+#[derive(Debug)]
+struct Queue {
+    sender: mpsc::Sender<Batch>,
+    memory: Arc<CallerMemory>,
 }
 
 /// A caller with both ends of its queue. The gateway uses the sender for its own rejections.
@@ -63,7 +69,7 @@ pub struct Attached {
     /// Takes responses from the queue.
     pub answers: mpsc::Receiver<Batch>,
     /// Counts the responses in the queue.
-    pub memory: CallerBytes,
+    pub memory: Arc<CallerMemory>,
 }
 
 impl ResponseRouter {
@@ -77,8 +83,8 @@ impl ResponseRouter {
         let origin = CallerId(self.next.fetch_add(1, Relaxed));
         let (sender, answers) = mpsc::channel(self.batches_max);
         let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
-        let memory = CallerBytes::default();
-        queues.insert(origin, (sender.clone(), memory.clone()));
+        let memory = Arc::<CallerMemory>::default();
+        queues.insert(origin, Queue { sender: sender.clone(), memory: memory.clone() });
         Attached { origin, sender, answers, memory }
     }
 
@@ -111,12 +117,12 @@ impl ResponseRouter {
         {
             let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
             let mut send = |origin: CallerId, mut batch: Vec<ShardResponse>| {
-                let Some((queue, held)) = queues.get(&origin) else { return };
-                let memory = ResponseMemory::admit(&mut batch, held);
+                let Some(queue) = queues.get(&origin) else { return };
+                let memory = ResponseMemory::admit(&mut batch, &queue.memory);
                 let own = stages[stages.partition_point(|it| it.0 < origin)..].iter();
                 let stages = own.take_while(|it| it.0 == origin).map(|it| it.1).collect();
                 if let Err(mpsc::error::TrySendError::Full(_)) =
-                    queue.try_send(Batch { answers: batch, left_at, memory, stages })
+                    queue.sender.try_send(Batch { answers: batch, left_at, memory, stages })
                 {
                     slow.push(origin);
                 }

@@ -27,12 +27,15 @@ use super::{SubjectConnection, Subjects};
 use crate::diagnostics::{Record, SharedWork};
 use crate::jetstream_code::{JsCode, SEALED};
 use crate::mutex::lock;
+use crate::shares::{Budget, Held, Holder};
 use crate::spawn::{Scope, spawn_in};
 
 /// Reading from publishers pauses at this many queued bytes for their stream.
-const QUEUE_BYTES_HIGH: u64 = 4 << 20;
-/// The queued bytes of all streams. A keyspace gets three quarters of what the others leave.
-const NODE_BYTES_MAX: u64 = 256 << 20;
+const QUEUE_BYTES_HIGH: usize = 4 << 20;
+/// The queued bytes of all streams. Each keyspace gets a share.
+const NODE_BYTES_MAX: usize = 256 << 20;
+/// The largest such share. It leaves a second keyspace room for over a dozen full queues.
+const KEYSPACE_BYTES_MAX: usize = 192 << 20;
 /// Bytes counted per queued message, in addition to its content.
 const MESSAGE_OVERHEAD: u64 = 512;
 /// A feed frees the memory for its work after so long without a message.
@@ -60,17 +63,32 @@ const UNSUPPORTED_HEADERS: [&str; 6] = [
 pub(super) struct Feeds {
     table: Mutex<Table>,
     added: Notify,
-    queued_bytes: Arc<AtomicU64>,
+    queued_bytes: QueuedBytes,
     /// The number of the cluster's format.
     format: AtomicU64,
+}
+
+struct QueuedBytes(Arc<Budget>);
+
+impl Default for QueuedBytes {
+    fn default() -> Self {
+        Self(Arc::new(Budget::new(NODE_BYTES_MAX)))
+    }
+}
+
+impl QueuedBytes {
+    /// Returns an empty queue that counts against the share of a keyspace.
+    fn queue_of(&self, keyspace: &str) -> Mutex<Queue> {
+        let mut bytes = Held::new(self.0.clone(), 0);
+        bytes.add_holder(Holder::keyspace(keyspace));
+        Mutex::new(Queue { messages: VecDeque::new(), bytes, is_closed: false })
+    }
 }
 
 #[derive(Default)]
 struct Table {
     source: StreamSubjects,
     feeds: BTreeMap<StreamName, Arc<Feed>>,
-    /// The queued bytes of each keyspace that has a feed.
-    keyspace_bytes: BTreeMap<String, Arc<AtomicU64>>,
     /// Feeds without a task yet.
     new: Vec<Arc<Feed>>,
 }
@@ -82,9 +100,6 @@ pub(super) struct Feed {
     /// How the response to a stored message begins.
     ack_prefix: String,
     queue: Mutex<Queue>,
-    node_bytes: Arc<AtomicU64>,
-    /// The queued bytes of all streams of its keyspace.
-    keyspace_bytes: Arc<AtomicU64>,
     /// Its publishers get no responses, as of the stream's last reply.
     is_silent: AtomicBool,
     filled: Notify,
@@ -94,7 +109,7 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct Queue {
     messages: VecDeque<(Conditional, Publisher)>,
-    bytes: u64,
+    bytes: Held,
     /// The stream has no subjects any more.
     is_closed: bool,
 }
@@ -134,18 +149,15 @@ impl Subjects {
         if old == *source {
             return;
         }
-        table.keyspace_bytes.retain(|_, bytes| Arc::strong_count(bytes) > 1);
         for name in source.changed_since(&old) {
             if source.of(name).is_empty() {
                 table.feeds.remove(name).inspect(|feed| feed.close());
             } else if !table.feeds.contains_key(name) {
-                let keyspace_bytes = table.keyspace_bytes.entry(name.0.clone()).or_default();
                 let stream = json!(String::from_utf8_lossy(&name.1));
                 let feed = Arc::new(Feed {
                     name: name.clone(),
                     ack_prefix: format!(r#"{{"stream":{stream},"seq":"#),
-                    node_bytes: self.feeds.queued_bytes.clone(),
-                    keyspace_bytes: keyspace_bytes.clone(),
+                    queue: self.feeds.queued_bytes.queue_of(&name.0),
                     ..Feed::default()
                 });
                 table.new.push(feed.clone());
@@ -196,40 +208,32 @@ impl Feed {
         if queued.0.rollup == Rollup::All {
             check_purge(&self.name)?;
         }
-        let bytes = size(&queued);
-        self.check_share(bytes)?;
+        let bytes = size(&queued) as usize;
         let mut queue = lock(&self.queue);
         if queue.is_closed {
             return Err(Failure::new(Code::NotFound, "the stream no longer takes this subject"));
         }
+        let share = queue.bytes.share();
+        let limit = share.limit().min(KEYSPACE_BYTES_MAX);
+        if share.own + bytes > limit {
+            let (waiting, keyspace) = (share.own, &self.name.0);
+            let text =
+                format!("{waiting} bytes wait for streams of keyspace {keyspace}, limit {limit}");
+            return Err(Failure::new(Code::Overloaded, text));
+        }
         if queue.messages.is_empty() {
             self.filled.notify_one();
         }
-        self.node_bytes.fetch_add(bytes, Relaxed);
-        self.keyspace_bytes.fetch_add(bytes, Relaxed);
-        queue.bytes += bytes;
+        let queued_bytes = queue.bytes.amount() + bytes;
+        queue.bytes.resize(queued_bytes);
         queue.messages.push_back(queued);
-        Ok(queue.bytes >= QUEUE_BYTES_HIGH)
-    }
-
-    /// Refuses a message for which its keyspace's share of the node's queues has no space.
-    fn check_share(&self, bytes: u64) -> Result<(), Failure> {
-        let waiting = self.keyspace_bytes.load(Relaxed);
-        let of_others = self.node_bytes.load(Relaxed).saturating_sub(waiting);
-        let limit = NODE_BYTES_MAX.saturating_sub(of_others) / 4 * 3;
-        if waiting + bytes <= limit {
-            return Ok(());
-        }
-        let keyspace = &self.name.0;
-        let text =
-            format!("{waiting} bytes wait for streams of keyspace {keyspace}, limit {limit}");
-        Err(Failure::new(Code::Overloaded, text))
+        Ok(queued_bytes >= QUEUE_BYTES_HIGH)
     }
 
     pub(super) async fn has_space(&self) {
         loop {
             let drained = self.drained.notified();
-            if lock(&self.queue).bytes < QUEUE_BYTES_HIGH {
+            if lock(&self.queue).bytes.amount() < QUEUE_BYTES_HIGH {
                 return;
             }
             drained.await;
@@ -302,9 +306,8 @@ impl Feed {
             }
             (count, bytes) = (count + 1, bytes + size(queued));
         }
-        queue.bytes -= bytes;
-        self.node_bytes.fetch_sub(bytes, Relaxed);
-        self.keyspace_bytes.fetch_sub(bytes, Relaxed);
+        let queued_bytes = queue.bytes.amount() - bytes as usize;
+        queue.bytes.resize(queued_bytes);
         self.drained.notify_waiters();
         Some(queue.messages.drain(..count).unzip())
     }
@@ -552,9 +555,9 @@ mod tests {
 
     #[test]
     fn keyspace_that_fills_its_share_leaves_space_for_another() {
-        let node_bytes = Arc::<AtomicU64>::default();
+        let all = QueuedBytes::default();
         let [slow, other] =
-            [(); 2].map(|()| Feed { node_bytes: node_bytes.clone(), ..Feed::default() });
+            ["a", "b"].map(|it| Feed { queue: all.queue_of(it), ..Feed::default() });
         let payload = vec![0; 1 << 20];
         let message = Message { subject: "s", reply: "", headers: b"", payload: &payload };
         let fill = |feed: &Feed| {
@@ -564,6 +567,6 @@ mod tests {
                 })
                 .count()
         };
-        assert_eq!([fill(&slow), fill(&other)], [191, 48]);
+        assert_eq!([fill(&slow), fill(&other)], [191, 58]);
     }
 }

@@ -1,11 +1,12 @@
 //! Bounds the memory of a node's subscriptions, and gives each user a share of it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::subjects::{Interest, SubscriptionId};
-use atoll_transport::limits::share_of_user;
-use atoll_transport::user_counts::{Held, UserCounts};
+
+use crate::shares::{Budget, Held, Holder};
 
 const BYTES_MAX: usize = 256 << 20;
 /// The estimate for a subscription, and for each token of its pattern in the table's trie.
@@ -13,10 +14,15 @@ const ITEM_BYTES: usize = 256;
 
 /// What the subscriptions in the table count. Caches of matches keep ended subscriptions for any
 /// time, so the amounts are not part of those.
-#[derive(Default)]
 pub(super) struct SubscriptionMemory {
-    bytes: UserCounts,
+    bytes: Arc<Budget>,
     pub(super) by_id: BTreeMap<SubscriptionId, Held>,
+}
+
+impl Default for SubscriptionMemory {
+    fn default() -> Self {
+        Self { bytes: Arc::new(Budget::new(BYTES_MAX)), by_id: BTreeMap::new() }
+    }
 }
 
 impl SubscriptionMemory {
@@ -30,22 +36,17 @@ impl SubscriptionMemory {
         let pattern = interest.pattern.as_str();
         let text_bytes = pattern.len() + interest.queue.as_deref().map_or(0, str::len) + name.len();
         let bytes = ITEM_BYTES * (1 + pattern.split('.').count()) + 2 * text_bytes;
-        let mut held = self.bytes.open(user);
-        let all = self.bytes.total();
-        let (used, limit) = match held.of_user() {
-            Some(own) => (own, share_of_user(BYTES_MAX, all.saturating_sub(own))),
-            None => (all, BYTES_MAX),
-        };
-        if used + bytes > limit {
-            let owner = user.map_or("all clients".to_owned(), |name| format!("user {name}"));
+        self.bytes.take(Holder::user(user), None, bytes).map_err(|share| {
+            let (owner, used, limit) = match user {
+                Some(name) => (format!("user {name}"), share.own, share.limit()),
+                None => ("all clients".to_owned(), self.bytes.total(), BYTES_MAX),
+            };
             let text = format!(
                 "subscription refused: the subscriptions of {owner} have {used} bytes on this \
                  node, limit {limit}"
             );
-            return Err(Failure::new(Code::Overloaded, text));
-        }
-        held.resize(bytes);
-        Ok(held)
+            Failure::new(Code::Overloaded, text)
+        })
     }
 }
 

@@ -14,6 +14,7 @@ mod publishers;
 mod subjects;
 pub(crate) mod teams;
 mod transact;
+mod watch_shares;
 
 use std::time::Duration;
 

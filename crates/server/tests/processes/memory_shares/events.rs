@@ -9,6 +9,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 
 use super::*;
 use crate::auth::{grant_guest, log_in};
+use crate::harness::eventually;
 
 const VALUE_BYTES: usize = 1 << 20;
 const KEYSPACES: [&str; 2] = ["default", "etcd"];
@@ -115,11 +116,22 @@ async fn sessions_and_workers_pause_while_their_user_has_its_share() {
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
     let connection = Stalled::connect(&cluster).await;
     let get = pb::GetRequest { key: "app/k".into(), ..Default::default() }.encode_to_vec();
-    let mut unread = Vec::new();
-    for _ in 0..128 {
-        unread.push(connection.begin("/atoll.v1.Kv/Get", &app.token, &get).await.await.unwrap());
-    }
-    assert!(unread.iter().all(has_succeeded));
+    let unread = std::cell::RefCell::new(Vec::new());
+    eventually("the user has its share", LONG, async || {
+        loop {
+            let request = post("/atoll.v1.Kv/Get").header("authorization", &app.token);
+            let response = connection.send(request.header("grpc-timeout", "1S"), &get).await;
+            let response = response.await.unwrap();
+            match Status::from_header_map(response.headers()) {
+                None => unread.borrow_mut().push(response),
+                Some(status) if status.message().contains("its user has its share") => break Ok(()),
+                // On a slow machine, a call may time out before it is refused.
+                Some(status) => break Err(status.to_string()),
+            }
+        }
+    })
+    .await;
+    assert!((128..150).contains(&unread.borrow().len()));
 
     let client = log_in(&cluster, "app").await;
     let keys = client.keyspace("default");
