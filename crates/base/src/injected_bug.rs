@@ -133,6 +133,8 @@ bugs! {
     DamagedTakesOver,
     /// A primary serves reads without asking its backups.
     BackupsNotAsked,
+    /// A primary commits an entry as soon as it has stored it itself.
+    BackupsNotAwaited,
     /// A new primary commits while its predecessor's read lease may be valid.
     LeaseNotAwaited,
     /// The balancer removes a replica before its replacement votes.
@@ -183,6 +185,8 @@ bugs! {
     FlushUnconfirmed,
     /// A leaderless replica applies an update before its causal dependencies.
     CausalOrderIgnored,
+    /// A leaderless write also replaces the versions that are concurrent with it.
+    ConcurrentVersionReplaced,
     /// A leaderless update is applied and sent before it is durable.
     UpdateSentBeforeSync,
     /// A leaderless replica that lost its log keeps its incarnation.

@@ -275,6 +275,8 @@ impl RaftCore {
         last_index: LogIndex,
         last_term: Term,
     ) {
+        // A replica votes for one candidate in a term. Any two majorities share a replica, so two
+        // candidates can't both win the term.
         let unbound = self.vote.is_none() && self.leader.is_none();
         let bound = self.vote.is_some_and(|v| v != from);
         let free =

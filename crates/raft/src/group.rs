@@ -14,59 +14,70 @@ use crate::core::{CoreRole, RaftCore};
 /// # Panics
 /// On a violation, naming the invariant, both replicas and the index or term.
 pub fn validate_group(cores: &[&RaftCore]) {
-    for (at, a) in cores.iter().enumerate() {
-        for b in &cores[at + 1..] {
-            check_leaders(a, b);
-            check_matching(a, b);
-            check_complete(a, b);
-            check_complete(b, a);
-        }
+    if let Err(violation) = check_group(cores) {
+        panic!("{violation}");
     }
 }
 
+/// As [`validate_group`], for a caller that goes on after a violation.
+///
+/// # Errors
+/// The first violation.
+pub fn check_group(cores: &[&RaftCore]) -> Result<(), String> {
+    for (at, a) in cores.iter().enumerate() {
+        for b in &cores[at + 1..] {
+            check_leaders(a, b)?;
+            check_matching(a, b)?;
+            check_complete(a, b)?;
+            check_complete(b, a)?;
+        }
+    }
+    Ok(())
+}
+
 /// RAFT-1: at most one leader per term (paper 5.2).
-fn check_leaders(a: &RaftCore, b: &RaftCore) {
-    let both_lead = a.role() == CoreRole::Leader && b.role() == CoreRole::Leader;
+fn check_leaders(a: &RaftCore, b: &RaftCore) -> Result<(), String> {
     let (one, other, term) = (a.id(), b.id(), a.term());
-    assert!(!both_lead || term != b.term(), "RAFT-1: {one} and {other} lead in term {term}");
+    if a.role() == CoreRole::Leader && b.role() == CoreRole::Leader && term == b.term() {
+        return Err(format!("RAFT-1: nodes {one} and {other} both lead in term {term}"));
+    }
+    Ok(())
 }
 
 /// RAFT-3: if two logs have the same term at an index, they do at all earlier indexes (paper 5.3).
-fn check_matching(a: &RaftCore, b: &RaftCore) {
+fn check_matching(a: &RaftCore, b: &RaftCore) -> Result<(), String> {
     let from = a.first_index().prev().max(b.first_index().prev());
     let to = a.last_index().min(b.last_index());
     if from > to {
-        return;
+        return Ok(());
     }
     // Terms change only at the start of a run, so comparing those indexes is enough.
     let starts = a.log.runs().iter().chain(b.log.runs()).map(|(start, _)| (*start).max(from));
     let mut starts: Vec<LogIndex> = starts.filter(|start| *start <= to).collect();
     starts.sort_unstable();
     let equal = |index: &LogIndex| a.term_at(*index) == b.term_at(*index);
-    let Some(last_equal) = starts.iter().rposition(equal) else { return };
-    if let Some(differs) = starts[..last_equal].iter().find(|start| !equal(start)) {
-        let (one, other, same) = (a.id(), b.id(), starts[last_equal]);
-        panic!("RAFT-3: {one} and {other} have the same entry at {same}, others at {differs}");
-    }
+    let Some(last_equal) = starts.iter().rposition(equal) else { return Ok(()) };
+    let Some(differs) = starts[..last_equal].iter().find(|start| !equal(start)) else {
+        return Ok(());
+    };
+    let (one, other, same) = (a.id(), b.id(), starts[last_equal]);
+    Err(format!("RAFT-3: {one} and {other} have the same entry at {same}, others at {differs}"))
 }
 
 /// RAFT-4: a leader has every entry committed in its own or an earlier term (paper 5.4).
-fn check_complete(leader: &RaftCore, other: &RaftCore) {
+fn check_complete(leader: &RaftCore, other: &RaftCore) -> Result<(), String> {
     if leader.role() != CoreRole::Leader || other.term() > leader.term() {
-        return;
+        return Ok(());
     }
-    let (committed, holder, knows) = (other.commit(), leader.id(), other.id());
-    let last = leader.last_index();
-    assert!(
-        committed <= last,
-        "RAFT-4: leader {holder} ends at {last}, {knows} commits {committed}"
-    );
-    if let (Some(mine), Some(theirs)) = (leader.term_at(committed), other.term_at(committed)) {
-        assert_eq!(
-            mine, theirs,
-            "RAFT-4: leader {holder} lacks {committed}, which {knows} commits"
-        );
+    let committed = other.commit();
+    let terms = leader.term_at(committed).zip(other.term_at(committed));
+    if committed > leader.last_index() || terms.is_some_and(|(mine, theirs)| mine != theirs) {
+        let (holder, knows) = (leader.id(), other.id());
+        return Err(format!(
+            "RAFT-4: node {holder} leads without entry {committed} of node {knows}, which is committed"
+        ));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ pub use coalesce::OMITTED_MESSAGE_DELAY;
 pub use config::{Config, ConfigError};
 pub use core::{CoreRole, RaftCore};
 pub use counters::Counters;
-pub use group::validate_group;
+pub use group::{check_group, validate_group};
 pub use input::{Input, ReadContext};
 pub use membership::{Membership, MembershipError};
 pub use message::{Body, Message};

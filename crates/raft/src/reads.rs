@@ -129,7 +129,8 @@ impl RaftCore {
         self.reads.round
     }
 
-    /// Completes the rounds that a quorum has acknowledged.
+    /// Completes the rounds that a quorum has acknowledged, and serves their reads. The quorum still
+    /// followed this leader after the reads began, so no newer leader had committed a write by then.
     pub(crate) fn confirm_reads(&mut self, t: &mut StepContext<'_>) {
         while let Some(number) = self.reads.rounds.front().map(|r| r.number) {
             if !self.is_quorum_of(|progress| progress.round >= number) {

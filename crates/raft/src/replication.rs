@@ -306,6 +306,11 @@ impl RaftCore {
         } else {
             quorum::reached(membership, matched)
         };
+        // A majority has the entry at `index`. If an earlier leader created that entry, this is not
+        // enough (paper, figure 8). Voters compare logs by the term of their last entries, so a node
+        // that lacks the entry can still win with a later term, and would then replace it. Once the
+        // majority has an entry of this leader's term, it refuses that node. So the leader waits
+        // for such an entry, which commits all entries before it. Its first one is at `term_start`.
         let own_term = index >= self.term_start || injected_bug!(self.config, CommitEarlierTerm);
         if index <= self.commit || !own_term {
             return;

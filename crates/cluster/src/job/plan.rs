@@ -66,7 +66,8 @@ pub fn submit(job: JobId, record: &JobRecord) -> TxnOp {
     txn(compares, vec![put(job_key(job), record.encode(), None)])
 }
 
-/// Claims a task for as long as the lease lives. Claim 1 is a second attempt beside claim 0.
+/// Claims a task for as long as the lease lives. When the node fails, its lease ends and the claim
+/// is deleted, so another node can claim the task. Claim 1 is a second attempt beside claim 0.
 #[must_use]
 pub fn claim(
     (id, job): (JobId, &JobState),

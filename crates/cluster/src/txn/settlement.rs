@@ -39,6 +39,7 @@ impl Settlement {
             open: 1,
             has_failed: false,
         };
+        // The coordinator may have committed before it died. Only the anchor knows, so ask it.
         if injected_bug!(AbortedUnasked) {
             let messages = settlement.abort(part);
             return (settlement, messages);

@@ -61,6 +61,7 @@ impl Round<'_> {
             }
             // The operator has removed the target.
             (_, Some((_, None))) => Ok(None),
+            // The source stays until the target has its copy, so the shard never has fewer copies.
             (_, Some((to, Some(Role::Learner)))) | (Some(_), Some((to, _)))
                 if !self.view.is_ready(shard, to) =>
             {

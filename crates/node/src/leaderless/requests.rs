@@ -194,6 +194,8 @@ impl Running {
             }
             Stage::Deferred(writes) => self.accept(writes, turn),
             Stage::Deleting(rest) if has_room => self.continue_delete(caller, rest, turn),
+            // The response waits until a majority has every update that the read has seen. A later
+            // quorum read then meets one of those replicas, and can't return an older value.
             Stage::Read(response)
                 if is_synced && response.seen.iter().all(|update| has_copies(update, majority))
                     || injected_bug!(ReadNotHeld) =>

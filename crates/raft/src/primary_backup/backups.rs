@@ -78,8 +78,12 @@ impl RaftCore {
         state.record.nodes.iter().chain(added).copied()
     }
 
-    /// The last entry that may be committed now.
+    /// The last entry that may be committed now: the last one that every required replica has on
+    /// disk. Any backup in the in-sync set may take over, so each must have every committed entry.
     pub(crate) fn reached_by_required(&self) -> LogIndex {
+        if injected_bug!(BackupsNotAwaited) {
+            return self.reached_by(self.config.id);
+        }
         self.required().map(|node| self.reached_by(node)).min().unwrap_or_default()
     }
 

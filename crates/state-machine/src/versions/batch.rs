@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use atoll_api::write::{DeletedCollections, LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Version, VersionId, Write};
-use atoll_base::{LogIndex, ReplicaId, VersionVector};
+use atoll_base::{LogIndex, ReplicaId, VersionVector, injected_bug};
 use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
@@ -166,9 +166,12 @@ impl VersionBatch<'_> {
         progress: Option<&Progress>,
     ) -> Result<u64, MachineError> {
         let origin = version.id.origin;
-        // A concurrent version stays even if a context names it: on another replica it may arrive
-        // after this write (LEADERLESS-5).
-        let is_older = |old: &VersionId| old.origin == origin || old.is_in(before);
+        // A write replaces only the versions that its replica had when the write was made, which
+        // the vector `before` lists. Any other version is concurrent. It stays even if a context
+        // names it, because on another replica it may arrive after this write (LEADERLESS-5).
+        let is_older = |old: &VersionId| {
+            old.origin == origin || old.is_in(before) || injected_bug!(ConcurrentVersionReplaced)
+        };
         let is_replaced =
             |old: &VersionId, replaces: &Replaces| is_older(old) && covers(replaces, old);
         // If so, the write has the same result for a row that can't be read as on the other replicas.
