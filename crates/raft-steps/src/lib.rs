@@ -2,22 +2,28 @@
 //!
 //! The cores are the server's. Nothing happens between steps: no timer fires, and a message that
 //! its step does not deliver is lost. So a few steps can build any of the paper's figures.
-//! [`HELP`] lists the steps, and `group` drives the cores.
+//! [`HELP`] lists the steps, and a [`Group`] drives the cores. The simulator's scenes use that
+//! group directly.
 
 mod group;
 mod replica;
 mod table;
 pub mod text;
 
+use std::collections::BTreeSet;
+
 use atoll_base::{LogIndex, NodeId};
 
-use group::Group;
+pub use group::{Group, Sent};
+pub use replica::State;
 
 /// The steps, for people.
 pub const HELP: &str = "\
 Steps are separated by semicolons or line breaks. The nodes are printed after the last step.
   nodes N           as the first step: a group of 1 to 7 nodes instead of 3
   elect N           node N times out, and requests the votes of the running nodes
+  elect N,M         these nodes time out at the same moment, and the voters divide evenly
+    ... by A,B      only these nodes get the requests
   put N KEY=VALUE   leader N appends a command to its own log
   send N            leader N replicates its log to the running nodes
     ... to A,B      only to these nodes
@@ -43,24 +49,33 @@ pub fn run(text: &str) -> Result<Vec<String>, String> {
             ["nodes", count] if at == 0 => number(count, NODES_MAX).map(|n| group = Group::new(n)),
             _ => run_step(&mut group, &words),
         };
+        let done = done.and(group.violation.take().map_or(Ok(()), Err));
         done.map_err(|reason| format!("step {}, `{step}`: {reason}", at + 1))?;
     }
     show(&mut group);
     Ok(group.lines)
 }
 
-fn run_step(group: &mut Group, words: &[&str]) -> Result<(), String> {
+/// Runs one step of [`HELP`], which is given as its words.
+///
+/// # Errors
+/// Why the step is unknown or impossible.
+pub fn run_step(group: &mut Group, words: &[&str]) -> Result<(), String> {
     let count = group.replicas.len() as u64;
     let node = |word: &str| number(word, count).map(NodeId);
+    let nodes = |list: &str| {
+        let ids = list.split(',').map(node).collect::<Result<BTreeSet<_>, _>>();
+        ids.map(Vec::from_iter)
+    };
+    let all: Vec<_> = (1..=count).map(NodeId).collect();
     match *words {
-        ["elect", id] => group.elect(node(id)?),
+        ["elect", ids] => group.elect(&nodes(ids)?, &all),
+        ["elect", ids, "by", voters] => group.elect(&nodes(ids)?, &nodes(voters)?),
         ["put", id, command] if command.contains('=') => group.put(node(id)?, command),
         ["send", id, ref rest @ ..] => {
             let (to, rest) = match *rest {
-                ["to", ids, ref rest @ ..] => {
-                    (ids.split(',').map(node).collect::<Result<Vec<_>, _>>()?, rest)
-                }
-                _ => ((1..=count).map(NodeId).collect(), rest),
+                ["to", ids, ref rest @ ..] => (nodes(ids)?, rest),
+                _ => (all, rest),
             };
             let until = match *rest {
                 [] => u64::MAX,
@@ -137,6 +152,23 @@ mod tests {
     }
 
     #[test]
+    fn split_vote_elects_nobody_and_the_next_term_has_a_leader() {
+        let split = lines("nodes 4; elect 1,2");
+        assert_eq!(split[..2], ["node 1 is not elected", "node 2 is not elected"]);
+        let rows = ["1 candidate 1 1", "2 candidate 1 2", "3 follower 1 1", "4 follower 1 2"];
+        assert!(split[3..].iter().zip(rows).all(|(row, it)| row.starts_with(it)), "{split:#?}");
+        let next = lines("nodes 4; elect 1,2; elect 1");
+        assert!(next[3].starts_with("1 leader 2 1"), "{next:#?}");
+    }
+
+    #[test]
+    fn only_the_named_voters_get_requests() {
+        let won = lines("elect 1 by 3");
+        assert!(won[1].starts_with("1 leader 1") && won[2].starts_with("2 follower 0"), "{won:#?}");
+        assert_eq!(lines("nodes 5; elect 1 by 3")[0], "node 1 is not elected");
+    }
+
+    #[test]
     fn follower_behind_the_log_gets_a_snapshot() {
         let printed = lines("elect 1; put 1 x=1; send 1 to 2; compact 1; put 1 y=2; trace; send 1");
         assert!(
@@ -169,20 +201,21 @@ mod tests {
         assert!(lines.iter().any(|line| line.contains(&value)));
     }
 
-    /// The group asserts Raft's invariants after every input.
+    /// The group checks Raft's invariants after every input.
     #[test]
     fn any_order_of_steps_leaves_a_group_that_converges() {
         for seed in 0..40 {
             let (mut rng, mut group) = (Rng::new(seed), Group::new(3));
             for n in 0..80 {
                 let (a, b, index) = (rng.range(1, 4), rng.range(1, 4), rng.range(1, 9));
-                let step = match rng.below(9) {
+                let step = match rng.below(10) {
                     0 => format!("elect {a}"),
                     1 => format!("stop {a}"),
                     2 | 3 => format!("start {a}"),
                     4 => format!("compact {a}"),
                     5 => format!("send {a} to {b}"),
                     6 => format!("send {a} until {index}"),
+                    7 => format!("elect {a},{b} by {}", index % 3 + 1),
                     _ => format!("put {a} k{b}={n}"),
                 };
                 _ = run_step(&mut group, &step.split(' ').collect::<Vec<_>>());
@@ -192,9 +225,11 @@ mod tests {
                 _ = group.stop(id);
                 group.start(id).unwrap();
             }
-            let leads =
-                |id| group.elect(id).and_then(|()| group.send(id, &ids, LogIndex(u64::MAX)));
+            let leads = |id| {
+                group.elect(&[id], &ids).and_then(|()| group.send(id, &ids, LogIndex(u64::MAX)))
+            };
             assert!(ids.into_iter().map(leads).any(|sent| sent.is_ok()), "seed {seed}");
+            assert_eq!(group.violation, None, "seed {seed}");
             let states: Vec<_> =
                 group.replicas.values().map(|it| (it.applied, &it.state)).collect();
             assert!(states.iter().all(|state| *state == states[0]), "seed {seed}: {states:?}");

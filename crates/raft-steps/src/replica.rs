@@ -6,7 +6,7 @@ use atoll_base::{Entry, LogIndex, Term};
 use atoll_raft::{HardState, LogReader, RaftCore, ReadError};
 
 /// The state machine: keys and their values.
-pub(super) type State = BTreeMap<String, String>;
+pub type State = BTreeMap<String, String>;
 
 /// Only `disk` survives a stop.
 #[derive(Default)]
