@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use atoll_transport::limits::WireLimits;
+use atoll_transport::limits::{WINDOW_BYTES, WireLimits};
 use atoll_transport::{Accepted, rarely_ready};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -50,8 +50,8 @@ pub(super) async fn serve(
     let io = Authorities::new(accepted, received.clone());
     let mut builder = h2::server::Builder::new();
     builder
-        .initial_window_size(limits.window_bytes)
-        .initial_connection_window_size(limits.window_bytes.saturating_mul(2))
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(2 * WINDOW_BYTES)
         .max_concurrent_streams(limits.streams_max)
         .max_header_list_size(HEAD_BYTES_MAX)
         .max_send_buffer_size(SEND_BYTES_MAX)

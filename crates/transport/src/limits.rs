@@ -25,13 +25,14 @@ pub const REGION: &str = "atoll-region";
 /// whose catalog is no older responds without asking the leader.
 pub const CATALOG_REVISION: &str = "atoll-catalog-revision";
 
+/// Bytes in flight on one stream before the sender must wait. A connection may have twice as many.
+pub const WINDOW_BYTES: u32 = 8 << 20;
+
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WireLimits {
     /// The largest message accepted and sent, bytes.
     pub message_bytes_max: usize,
-    /// Bytes in flight on one stream and on one connection before the sender must wait.
-    pub window_bytes: u32,
     /// Idle time after which a keepalive ping is sent.
     pub keepalive_interval: Duration,
     /// Time without a response to a ping after which the connection is closed.
@@ -46,7 +47,6 @@ impl Default for WireLimits {
     fn default() -> Self {
         Self {
             message_bytes_max: 16 << 20,
-            window_bytes: 8 << 20,
             keepalive_interval: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(4),
             connect_timeout: Duration::from_secs(2),
@@ -61,8 +61,8 @@ impl WireLimits {
     pub fn server(&self) -> Server {
         Server::builder()
             .tcp_nodelay(true)
-            .initial_stream_window_size(self.window_bytes)
-            .initial_connection_window_size(self.window_bytes.saturating_mul(2))
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(2 * WINDOW_BYTES)
             .max_concurrent_streams(self.streams_max)
             .http2_keepalive_interval(Some(self.keepalive_interval))
             .http2_keepalive_timeout(Some(self.keepalive_timeout))
@@ -76,8 +76,8 @@ impl WireLimits {
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         Ok(Endpoint::from_shared(format!("http://{address}"))?
             .tcp_nodelay(true)
-            .initial_stream_window_size(self.window_bytes)
-            .initial_connection_window_size(self.window_bytes.saturating_mul(2))
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(2 * WINDOW_BYTES)
             .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(self.keepalive_interval)
             .keep_alive_timeout(self.keepalive_timeout)
