@@ -41,7 +41,7 @@ use atoll_runtime::diagnostics::{ListedWatch, Requester, Role};
 use atoll_runtime::driver::{Batch, NodeContext, WatchCredit, member_of, observe};
 use atoll_runtime::mutex::lock;
 use atoll_runtime::shares::{
-    CallerMemory, GATEWAY_CALLS_MAX, Held, Holder, Pool, Resource, ResponseMemory,
+    CallerMemory, GATEWAY_CALLS_MAX, Held, Holder, Pool, Reservation, Resource, ResponseMemory,
 };
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::call::{decode_call, encode_answer};
@@ -81,7 +81,7 @@ struct Session {
     is_closing: AtomicBool,
     long: Mutex<LongCalls>,
     /// By the ids of calls in flight.
-    reservations: Mutex<BTreeMap<u64, Held>>,
+    reservations: Mutex<BTreeMap<u64, Reservation>>,
     response_memory: Arc<CallerMemory>,
     /// The client claims to be a node. That node records the requests, and gets their stages.
     is_member: bool,

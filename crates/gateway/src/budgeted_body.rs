@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 
 use atoll_base::Failure;
-use atoll_runtime::shares::{Held, Holder, Pool, RequestBudget};
+use atoll_runtime::shares::{Holder, Pool, RequestBudget, Reservation};
 use atoll_transport::status::to_status;
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
@@ -20,7 +20,7 @@ use super::frames::PREFIX;
 use super::keyspace_name::{KeyspaceName, START_BYTES};
 
 /// Holds the reservation for a call's first message. It is dropped when the response begins.
-pub(super) type CallReservation = Arc<OnceLock<Held>>;
+pub(super) type CallReservation = Arc<OnceLock<Reservation>>;
 
 /// The node's budget, as one caller uses it.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ pub(super) struct CallerBudget {
 
 impl CallerBudget {
     /// Reserves bytes whose keyspace is not known.
-    pub(super) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Held, Failure> {
+    pub(super) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
         self.node.reserve(pool, bytes, self.holder, || None)
     }
 }
@@ -40,14 +40,14 @@ impl CallerBudget {
 pub(super) struct BudgetedBody<B> {
     body: B,
     budget: CallerBudget,
-    call: Weak<OnceLock<Held>>,
+    call: Weak<OnceLock<Reservation>>,
     keyspace: Option<KeyspaceName>,
     /// The reservation for the first message and the start of that, until its keyspace is known.
-    unassigned: Option<(Held, Vec<u8>)>,
+    unassigned: Option<(Reservation, Vec<u8>)>,
     /// What the current message needs of the budget.
     message_bytes: usize,
     /// For the message of a stream that is arriving.
-    arriving: Option<Held>,
+    arriving: Option<Reservation>,
     prefix: [u8; PREFIX],
     prefix_read: usize,
     /// Bytes of the current message that have yet to arrive.
@@ -166,18 +166,21 @@ mod tests {
         let message = [&[0][..], &(BYTES as u32).to_be_bytes(), &[7; BYTES]].concat();
         let stream = [&message[..], &[0; PREFIX], &message[..BYTES]].concat();
         for chunk in [1, 3, 16 << 10, stream.len()] {
-            let node = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
+            let node = Arc::new(RequestBudget::new(16 * BYTES, 1 << 20, Default::default()));
             let budget = CallerBudget { node, holder: Holder::Rest };
-            let is_free = |pool| budget.reserve(pool, BYTES).is_ok();
+            let room = |pool| {
+                Vec::from_iter(std::iter::from_fn(|| budget.reserve(pool, BYTES).ok())).len()
+            };
+            let all = room(Pool::Calls);
+            let taken = || [Pool::Calls, Pool::Streams, Pool::Sessions].map(|it| all - room(it));
             let call = CallReservation::default();
             let mut body = BudgetedBody::new((), budget.clone(), &call, None);
             stream.chunks(chunk).for_each(|data| body.on_data(data).unwrap());
-            assert!(!is_free(Pool::Calls) && !is_free(Pool::Streams));
-            assert!(is_free(Pool::Sessions) && budget.reserve(Pool::Calls, 100).is_ok());
+            assert_eq!(taken(), [1, 1, 0]);
             body.on_data(&message[BYTES..]).unwrap();
-            assert!(!is_free(Pool::Calls) && is_free(Pool::Streams));
+            assert_eq!(taken(), [1, 0, 0]);
             drop(call);
-            assert!(is_free(Pool::Calls));
+            assert_eq!(taken(), [0, 0, 0]);
         }
     }
 }

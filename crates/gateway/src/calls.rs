@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, Retry};
-use atoll_runtime::shares::{Held, Holder, Pool};
+use atoll_runtime::shares::{Holder, Pool, Reservation};
 use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::status::{encode_failure, failure_message, from_status, to_status};
 use atoll_transport::stub::v1::calls_server;
@@ -242,7 +242,7 @@ impl Caller {
     }
 
     /// A call counts against the budget when it begins. This counts those that wait for it.
-    fn reserve_followers(&self, chain: &[Pending]) -> Result<Option<Held>, Failure> {
+    fn reserve_followers(&self, chain: &[Pending]) -> Result<Option<Reservation>, Failure> {
         let Some(follower) = chain.get(1) else { return Ok(None) };
         let size = |call: &Pending| size_of::<Pending>() + call.method.len() + call.message.len();
         let bytes = chain[1..].iter().map(size).sum();

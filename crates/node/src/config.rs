@@ -65,6 +65,8 @@ pub struct Limits {
     pub entry_bytes_max: usize,
     /// Pending requests per shard; reads and writes count separately.
     pub requests_per_shard_max: usize,
+    /// Calls that wait on one shard; those for locks and those for messages count separately.
+    pub waits_per_shard_max: usize,
     /// Soft limit on the bytes applied per shard and turn.
     pub apply_bytes_per_turn: usize,
     /// An entry that may visit more rows is applied on another thread, and a state machine with more
@@ -125,12 +127,13 @@ impl Default for Limits {
             state_machine,
             entry_bytes_max: 512 << 10,
             requests_per_shard_max: 16_384,
+            waits_per_shard_max: 32_768,
             apply_bytes_per_turn: 4 << 20,
             inline_rows_max: 16_384,
             snapshot_chunk_bytes: 256 << 10,
             catch_up_bytes: 32 << 20,
             write_weight: 1,
-            watches_per_shard_max: 10_000,
+            watches_per_shard_max: 20_000,
         }
     }
 }

@@ -1,12 +1,12 @@
 //! A limit of a node, and the one rule by which its callers share it.
 //!
-//! **A holder may have nine tenths of what the others leave of the limit.** So the first holder
-//! gets 90 of 100, and the second still gets 9. The rule needs no list of the holders to come.
+//! **A holder may have a [`Fraction`] of what the others leave of the limit.** With a half, the first
+//! holder gets 50 of 100, and the second still gets 25. The rule needs no list of the holders to come.
 //!
 //! Memory is also shared among keyspaces, because all calls to a keyspace without a majority stall
 //! together. The rule then applies twice: the keyspace gets its share of the limit, and the caller
-//! gets its share of what the keyspace may have. A caller that holds almost nothing may exceed the
-//! keyspace's share, so that others can't lock it out of a keyspace.
+//! gets at most nine tenths of what the keyspace may have. A caller that holds almost nothing may
+//! exceed the keyspace's share, so that others can't lock it out of a keyspace.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -20,9 +20,21 @@ use atoll_base::checksum::crc32c;
 #[derive(Debug, Default)]
 pub struct Budget {
     limit: usize,
+    fraction: Fraction,
     total: AtomicUsize,
     /// A count stays while a [`Held`] refers to it.
     counts: Mutex<Counts>,
+}
+
+/// How much one holder may have of what the others leave.
+#[derive(Clone, Copy, Default, Debug)]
+pub enum Fraction {
+    /// For a limit of which a single user should get nearly all.
+    #[default]
+    NineTenths,
+    /// For a limit of which a second user needs much too. A keyspace has many callers, and gets two
+    /// thirds.
+    Half,
 }
 
 type Counts = BTreeMap<Holder, Arc<Count>>;
@@ -56,6 +68,7 @@ pub struct Share {
     pub own: usize,
     /// What the others leave of the limit.
     pub left: usize,
+    fraction: Fraction,
 }
 
 /// An amount that counts against a budget until it is dropped. Changing it takes no lock.
@@ -66,17 +79,23 @@ pub struct Held<B: Deref<Target = Budget> = Arc<Budget>> {
     counts: Vec<Arc<Count>>,
 }
 
-/// Returns how much one holder may have of what the others leave: nine tenths, and at least 1.
+/// Returns the share that [`Fraction::NineTenths`] gives of what the others leave. It is at least 1.
 #[must_use]
 pub fn share_of(left: usize) -> usize {
     (left * 9 / 10).max(1)
 }
 
 impl Budget {
-    /// Creates a budget of which nothing is held.
+    /// Creates a budget whose shares are nine tenths.
     #[must_use]
     pub const fn new(limit: usize) -> Self {
-        Self { limit, total: AtomicUsize::new(0), counts: Mutex::new(BTreeMap::new()) }
+        Self::with_fraction(limit, Fraction::NineTenths)
+    }
+
+    /// Creates a budget of which nothing is held.
+    #[must_use]
+    pub const fn with_fraction(limit: usize, fraction: Fraction) -> Self {
+        Self { limit, fraction, total: AtomicUsize::new(0), counts: Mutex::new(BTreeMap::new()) }
     }
 
     /// The most that all holders may have together.
@@ -152,9 +171,13 @@ impl Budget {
 
     /// Whether a caller holds almost nothing, asks for little, and leaves room for other keyspaces.
     fn is_modest(&self, caller: Share, amount: usize) -> bool {
+        let (amount_max, free_min) = match self.fraction {
+            Fraction::NineTenths => (self.limit / 64, self.limit / 32),
+            Fraction::Half => (self.limit / 6, self.limit / 6),
+        };
         caller.own < self.limit / 256
-            && amount <= self.limit / 64
-            && self.total() + amount <= self.limit - self.limit / 32
+            && amount <= amount_max
+            && self.total() + amount <= self.limit - free_min
     }
 
     fn share_in(&self, counts: &Counts, holder: Holder) -> Share {
@@ -163,7 +186,7 @@ impl Budget {
 
     fn share_with(&self, holder: Holder, own: usize) -> Share {
         let of_others = self.total().saturating_sub(own);
-        Share { holder, own, left: self.limit.saturating_sub(of_others) }
+        Share { holder, own, left: self.limit.saturating_sub(of_others), fraction: self.fraction }
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {
@@ -200,7 +223,12 @@ impl Share {
     /// The most that the holder may have.
     #[must_use]
     pub fn limit(self) -> usize {
-        if self.holder == Holder::Rest { self.left } else { share_of(self.left) }
+        match (self.fraction, self.holder) {
+            (_, Holder::Rest) => self.left,
+            (Fraction::NineTenths, _) => share_of(self.left),
+            (Fraction::Half, Holder::Keyspace(_)) => self.left * 2 / 3,
+            (Fraction::Half, _) => self.left.div_ceil(2),
+        }
     }
 
     /// Whether the holder may take so much more.
@@ -302,6 +330,14 @@ mod tests {
         drop(held);
         assert_eq!(budget.total(), 0);
         assert!(budget.lock().is_empty(), "holders that have nothing are forgotten");
+    }
+
+    #[test]
+    fn with_halves_a_keyspace_has_room_for_a_second_user() {
+        let budget = Arc::new(Budget::with_fraction(1200, Fraction::Half));
+        let callers = [("a", "down"), ("b", "down"), ("c", "up")];
+        let held = callers.map(|(user, keyspace)| fill(&budget, Some(user), Some(keyspace)));
+        assert_eq!(held.each_ref().map(Vec::len), [600, 180, 210]);
     }
 
     #[test]

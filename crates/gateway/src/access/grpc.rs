@@ -92,17 +92,17 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         (message, body) = peek(body, login.access().message_bytes_max).await?;
     }
     let call = Checked::new(login, &head, need, message);
-    let stays_open = method.is_some_and(|method| method.depends_on_others());
+    let may_wait = method.is_some_and(|method| method.may_wait());
     if is_unary {
         call.check().await?;
-        let _share = if stays_open { call.take_share()? } else { None };
+        let _share = if may_wait { call.take_share()? } else { None };
         return Ok(service(Request::from_parts(head, body)).await);
     }
     // Both directions end (ACCESS-3): a client that reads no responses could continue to send.
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
-    let share = if stays_open { call.take_share()? } else { None };
+    let share = if may_wait { call.take_share()? } else { None };
     let is_watch = method.is_some_and(|method| method.length == Length::Watches);
     let listed = is_watch.then(|| call.login.remote().connection.list_watch());
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
@@ -168,7 +168,7 @@ impl Checked {
         }
     }
 
-    /// Counts a call that waits or watches.
+    /// Counts a call that may wait.
     fn take_share(&self) -> Result<Option<Held>, Status> {
         let taken = self.login.requester().take_share(Resource::GatewayCalls, 1);
         taken.map_err(|failure| status(&self.login, self.uri.path(), &failure))

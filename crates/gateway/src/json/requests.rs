@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use atoll_runtime::shares::{Held, Pool, RequestBudget};
+use atoll_runtime::shares::{Pool, RequestBudget, Reservation};
 use atoll_transport::status::to_status;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_LENGTH;
@@ -87,7 +87,7 @@ impl Requests {
         self.dialect.read(self.schema.clone(), text).await.map(Some)
     }
 
-    async fn read_message(&mut self) -> Result<(Bytes, Option<Held>), Status> {
+    async fn read_message(&mut self) -> Result<(Bytes, Option<Reservation>), Status> {
         let (mut scanner, mut reservation, mut reserved) = (Scanner::default(), None, 0);
         let mut escapes = Escapes::default();
         loop {

@@ -56,6 +56,8 @@ pub(crate) enum Length {
     Waits,
     /// It stays open for what other clients do, and each of its reads should be quick.
     Follows,
+    /// As `Follows`, and its reads wait for messages.
+    FollowsMessages,
     /// As `Follows`, and the list of clients shows the call as a watch.
     Watches,
 }
@@ -77,14 +79,19 @@ impl Method {
     pub(crate) fn depends_on_others(self) -> bool {
         match self.length {
             Length::Short | Length::Long => false,
-            Length::Waits | Length::Follows | Length::Watches => true,
+            Length::Waits | Length::Follows | Length::FollowsMessages | Length::Watches => true,
         }
+    }
+
+    /// Whether a call may wait for a lock or for messages.
+    pub(crate) fn may_wait(self) -> bool {
+        matches!(self.length, Length::Waits | Length::FollowsMessages)
     }
 
     /// Whether a call that takes long stays out of the slow log.
     pub(crate) fn may_take_long(self) -> bool {
         match self.length {
-            Length::Short | Length::Follows | Length::Watches => false,
+            Length::Short | Length::Follows | Length::FollowsMessages | Length::Watches => false,
             Length::Long | Length::Waits => true,
         }
     }

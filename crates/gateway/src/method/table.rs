@@ -12,7 +12,7 @@ use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb 
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
-use super::description::Length::{Follows, Long, Waits, Watches};
+use super::description::Length::{Follows, FollowsMessages, Long, Waits, Watches};
 use super::description::{CheckInput, Method, Need, Rule};
 use crate::etcd::translate;
 use crate::http_route::{HttpRight, HttpRoute};
@@ -249,7 +249,7 @@ fn streams(method: &str) -> Option<Method> {
             unary(field!(pb::StreamPurgeDeadJobsRequest, ReadWrite, stream)).lasting(Long)
         }
         "Info" => unary(field!(pb::StreamInfoRequest, Read, stream)),
-        "Read" => stream(field!(pb::StreamReadRequest, Read, stream)).lasting(Follows),
+        "Read" => stream(field!(pb::StreamReadRequest, Read, stream)).lasting(FollowsMessages),
         // The service filters the list.
         "List" => unary(message!(|call, m: pb::StreamListRequest| {
             call.keyspace(&m.keyspace).some_key(Read)

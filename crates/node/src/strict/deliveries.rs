@@ -96,7 +96,7 @@ impl Deliveries {
             turn.bytes_read += body.size();
             return turn.answer(caller, body);
         }
-        let max = turn.config.limits.requests_per_shard_max;
+        let max = turn.config.limits.waits_per_shard_max;
         if self.len() >= max {
             let text = format!("{max} calls wait for messages of this shard, which is the limit");
             return turn.refuse(caller, Failure::new(Code::Overloaded, text));

@@ -19,7 +19,7 @@ use crate::turn::TurnContext;
 
 /// Observers of names longer than the first number have at most the second number of bytes together.
 const LONG_NAME_BYTES: usize = 1 << 10;
-const LONG_NAMES_BYTES_MAX: usize = 8 << 20;
+const LONG_NAMES_BYTES_MAX: usize = 16 << 20;
 
 struct Observer {
     credit: u32,

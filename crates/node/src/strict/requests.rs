@@ -433,7 +433,7 @@ impl Replica {
             Op::CommitOnce(commit) => check_id(&commit.request),
             // A call that won't wait takes no place, so the waiters of others don't stop it.
             Op::Lock(LockOp::Acquire(acquire))
-                if self.timers.lock_waiters.len() >= turn.config.limits.requests_per_shard_max
+                if self.timers.lock_waiters.len() >= turn.config.limits.waits_per_shard_max
                     && acquire.wait != Wait::No
                     && self
                         .state_machine()
@@ -442,7 +442,7 @@ impl Replica {
                             it.busy.held + it.busy.waiting > 0 || it.delay_ms.is_some()
                         }) =>
             {
-                let (shard, max) = (self.shard(), turn.config.limits.requests_per_shard_max);
+                let (shard, max) = (self.shard(), turn.config.limits.waits_per_shard_max);
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
                 Err(Failure::new(Code::Overloaded, text))
             }

@@ -28,7 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
 /// Watches whose first and last key are longer together have a limit on their bytes too.
 const SHORT_BOUNDS_BYTES_MAX: usize = 1 << 10;
-const LONG_BOUNDS_BYTES_MAX: usize = 8 << 20;
+const LONG_BOUNDS_BYTES_MAX: usize = 16 << 20;
 
 struct Watcher {
     caller: PendingRequest,

@@ -357,6 +357,7 @@ fn cluster_with_two_keyspaces() -> Cluster {
         state_machine,
         watches_per_shard_max: 1000,
         requests_per_shard_max: 20,
+        waits_per_shard_max: 20,
         ..Limits::default()
     };
     let mut cluster = Cluster::with_limits(1, Maintenance::default(), limits);

@@ -14,12 +14,12 @@ use atoll_base::{Code, Failure, Retry, ShardId};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::BEYOND_SHARE;
 use atoll_cluster::description::RequestKeys;
-use atoll_transport::budget::{Budget, Held, Holder};
+use atoll_transport::budget::{Budget, Fraction, Held, Holder};
 
 use crate::mutex::lock;
 
 /// Limit on the console's concurrent live views per node.
-pub const VIEWS_MAX: usize = 64;
+pub const VIEWS_MAX: usize = 128;
 /// Limit on the consumers of JetStream that have receivers on one node.
 pub const DISPATCHERS_MAX: usize = 10_000;
 /// Limit on JetStream's pull requests on one node.
@@ -27,10 +27,10 @@ pub const PULLS_MAX: usize = 100_000;
 /// What the users' [`Resource::GatewayCalls`] share. A node passes as many waiting calls on to each
 /// node, so that one user's calls leave places to the others.
 pub const GATEWAY_CALLS_MAX: usize = 100_000;
-/// A shard admits 8 MiB of the keys of watches whose keys are longer than this, and as many of the
+/// A shard admits 16 MiB of the keys of watches whose keys are longer than this, and as many of the
 /// names of such observers.
 const SHORT_KEYS_BYTES_MAX: usize = 1 << 10;
-/// Those 8 MiB, divided by the 10,000 watches that a shard admits.
+/// Those 16 MiB, divided by the 20,000 watches that a shard admits.
 const BYTES_PER_WATCH: usize = 838;
 /// One user may have thousands of refused calls that try again.
 const RETRY: Retry = Retry::After(Duration::from_millis(500));
@@ -40,9 +40,11 @@ const RETRY: Retry = Retry::After(Duration::from_millis(500));
 pub enum Resource {
     /// The watches and observers at this node's replica of a shard.
     Watches(ShardId),
-    /// The calls that may wait for locks or messages of a shard.
-    Waits(ShardId),
-    /// The open calls of gRPC's and etcd's API that wait or watch, whichever node serves them.
+    /// The calls that may wait for locks of a shard.
+    LockWaits(ShardId),
+    /// The calls that may wait for messages of a shard.
+    MessageWaits(ShardId),
+    /// The open calls of gRPC's and etcd's API that may wait, whichever node serves them.
     GatewayCalls,
     /// The console's live views.
     Views,
@@ -60,28 +62,33 @@ impl Resource {
     /// Returns the resource of a watch or a waiting call, and as how many items it counts.
     #[must_use]
     pub fn of_request(shard: ShardId, body: &RequestBody) -> (Self, usize) {
-        match body.is_watch() {
-            true => (Self::Watches(shard), weight_of_watch(body.describe().keys)),
-            false => (Self::Waits(shard), 1),
+        match body {
+            _ if body.is_watch() => (Self::Watches(shard), weight_of_watch(body.describe().keys)),
+            RequestBody::Stream(_) => (Self::MessageWaits(shard), 1),
+            _ => (Self::LockWaits(shard), 1),
         }
     }
 
-    fn limit(self) -> usize {
+    fn budget(self) -> Budget {
+        let limits = atoll_node::Limits::default();
+        let in_halves = |limit| Budget::with_fraction(limit, Fraction::Half);
         match self {
-            Self::Watches(_) => atoll_node::Limits::default().watches_per_shard_max,
-            Self::Waits(_) => atoll_node::Limits::default().requests_per_shard_max,
-            Self::GatewayCalls => GATEWAY_CALLS_MAX,
-            Self::Views => VIEWS_MAX,
-            Self::Dispatchers => DISPATCHERS_MAX,
-            Self::Pulls => PULLS_MAX,
+            Self::Watches(_) => in_halves(limits.watches_per_shard_max),
+            Self::LockWaits(_) | Self::MessageWaits(_) => in_halves(limits.waits_per_shard_max),
+            Self::Views => in_halves(VIEWS_MAX),
+            Self::GatewayCalls => Budget::new(GATEWAY_CALLS_MAX),
+            Self::Dispatchers => Budget::new(DISPATCHERS_MAX),
+            Self::Pulls => Budget::new(PULLS_MAX),
         }
     }
 
     fn refusal(self, name: Option<&str>, own: usize, weight: usize) -> Failure {
         let (item, items) = match self {
             Self::Watches(shard) => ("watch", format!("watches of shard {shard}")),
-            Self::Waits(shard) => ("call", format!("waiting calls of shard {shard}")),
-            Self::GatewayCalls => ("call", "open calls that wait or watch".to_owned()),
+            Self::LockWaits(shard) | Self::MessageWaits(shard) => {
+                ("call", format!("waiting calls of shard {shard}"))
+            }
+            Self::GatewayCalls => ("call", "open calls that may wait".to_owned()),
             Self::Views => ("watch", "watches in the console".to_owned()),
             Self::Dispatchers => ("consumer", "consumers in use".to_owned()),
             Self::Pulls => ("pull request", "pull requests".to_owned()),
@@ -114,7 +121,7 @@ impl ItemBudgets {
         if all.len().is_power_of_two() && !all.contains_key(&resource) {
             all.retain(|_, budget| budget.total() > 0);
         }
-        let budget = all.entry(resource).or_insert_with(|| Arc::new(Budget::new(resource.limit())));
+        let budget = all.entry(resource).or_insert_with(|| Arc::new(resource.budget()));
         let taken = budget.take(Holder::User(user), None, weight);
         taken.map_err(|share| resource.refusal(name, share.own, weight))
     }
@@ -140,11 +147,12 @@ mod tests {
     #[test]
     fn two_users_leave_room_for_a_third() {
         let cases = [
-            (Resource::Watches(ShardId(2)), [9000, 900, 90]),
-            (Resource::Watches(ShardId(3)), [9000, 900, 90]),
-            (Resource::Waits(ShardId(2)), [14_745, 1475, 147]),
+            (Resource::Watches(ShardId(2)), [10_000, 5000, 2500]),
+            (Resource::Watches(ShardId(3)), [10_000, 5000, 2500]),
+            (Resource::LockWaits(ShardId(2)), [16_384, 8192, 4096]),
+            (Resource::MessageWaits(ShardId(2)), [16_384, 8192, 4096]),
             (Resource::GatewayCalls, [90_000, 9000, 900]),
-            (Resource::Views, [57, 6, 1]),
+            (Resource::Views, [64, 32, 16]),
             (Resource::Dispatchers, [9000, 900, 90]),
             (Resource::Pulls, [90_000, 9000, 900]),
         ];
@@ -159,7 +167,7 @@ mod tests {
         }
         drop(held);
         for shard in 10..100 {
-            take(1, Resource::Waits(ShardId(shard))).unwrap();
+            take(1, Resource::LockWaits(ShardId(shard))).unwrap();
         }
         assert_eq!(lock(&budgets.0).len(), 1, "unused resources are forgotten");
     }

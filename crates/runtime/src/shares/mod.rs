@@ -11,11 +11,13 @@
 mod items;
 mod requests;
 mod responses;
+#[cfg(test)]
+mod tests;
 
 pub use atoll_transport::budget::{Budget, Held, Holder};
 
 pub use self::items::{
     DISPATCHERS_MAX, GATEWAY_CALLS_MAX, ItemBudgets, PULLS_MAX, Resource, VIEWS_MAX,
 };
-pub use self::requests::{Pool, RequestBudget};
+pub use self::requests::{Pool, RequestBudget, Reservation};
 pub use self::responses::{CallerMemory, Recipient, ResponseMemory};

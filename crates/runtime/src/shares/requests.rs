@@ -1,42 +1,61 @@
 //! Limits the bytes of clients' requests that a node holds, over all ports and connections.
+//!
+//! Half of the memory is reserved: an eighth for each [`Pool`], and one for small requests. A call may
+//! need a session of another node, so without that two busy nodes would block each other. A request
+//! in its reserve counts for no holder, so a node with little load takes no lock.
+//!
+//! The other half is common. A request there needs a share of what its kind may have, and a share of
+//! the whole. Without the second, one user could fill it with requests of several kinds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure};
-use atoll_transport::budget::{Budget, Held, Holder, Share};
+use atoll_transport::budget::{Budget, Fraction, Held, Holder, Share};
 use prometheus_client::metrics::counter::Counter;
 
-/// Requests up to this size use [`Pool::Streams`], and then the reserve.
+/// Requests up to this size are a kind of their own, so that large ones don't block reads and
+/// keepalives.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-const POOLS: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Five sixteenths of the memory. A call may need a stream and a session of another node, so with a
-/// single pool two busy nodes would block each other.
+/// The kind of a large request.
 #[derive(Clone, Copy, Debug)]
 pub enum Pool {
-    /// gRPC and HTTP calls until they are answered, and NATS messages while they arrive.
+    /// gRPC and HTTP calls, until they are answered.
     Calls,
     /// Requests of the client library and of other nodes, until they are answered.
     Sessions,
-    /// Messages on gRPC streams, while they arrive. Small requests of any kind are here too, so
-    /// that large ones that wait for a shard don't block reads and keepalives.
+    /// Messages on gRPC streams, while they arrive.
     Streams,
 }
 
 /// The memory for requests.
 #[derive(Debug)]
 pub struct RequestBudget {
-    pools: [Arc<Budget>; POOLS],
-    /// Each pool has one extra place for a request that is too large for a share.
-    extra_places: [Arc<Budget>; POOLS],
-    /// The last sixteenth. It serves the small requests for which large messages leave no room.
-    reserve: Arc<Budget>,
-    /// The part of [`Pool::Calls`] that NATS messages may have.
-    nats: Arc<Budget>,
+    pools: [Kind; 3],
+    small: Kind,
+    /// NATS messages while they arrive. They can wait, so they need no reserve.
+    nats: Kind,
+    common: Arc<Budget>,
+    /// A larger request counts as this much, so that it fits however small the setting is.
+    counted_bytes_max: usize,
     message_bytes_max: usize,
     rejected: Counter,
+}
+
+#[derive(Debug)]
+struct Kind {
+    reserve: Arc<Budget>,
+    /// What the kind may have of the common half.
+    part: Arc<Budget>,
+}
+
+/// Bytes that return to the budget when this is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    of_kind: Held,
+    _of_common: Option<Box<Held>>,
 }
 
 impl RequestBudget {
@@ -45,13 +64,17 @@ impl RequestBudget {
 
     /// Creates a budget of `bytes_max`, which counts its refusals in `rejected`.
     pub fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
-        let budget = |limit| Arc::new(Budget::new(limit));
-        let pool_bytes = bytes_max / 16 * 5;
+        let eighth = bytes_max / 8;
+        let kind = |reserve_bytes| Kind {
+            reserve: Arc::new(Budget::new(reserve_bytes)),
+            part: Arc::new(Budget::with_fraction(bytes_max / 16 * 7, Fraction::Half)),
+        };
         Self {
-            pools: std::array::from_fn(|_| budget(pool_bytes)),
-            extra_places: std::array::from_fn(|_| budget(1)),
-            reserve: budget(bytes_max / 16),
-            nats: budget(pool_bytes / 5 * 3),
+            pools: std::array::from_fn(|_| kind(eighth)),
+            small: kind(eighth),
+            nats: kind(0),
+            common: Arc::new(Budget::new(bytes_max / 2)),
+            counted_bytes_max: eighth,
             message_bytes_max,
             rejected,
         }
@@ -64,69 +87,66 @@ impl RequestBudget {
         bytes.min(self.message_bytes_max)
     }
 
-    /// Reserves bytes for a caller. It asks for the keyspace only if memory is not plentiful.
+    /// Reserves bytes for a caller. It asks for the keyspace only if the reserve has no room.
     ///
     /// # Errors
-    /// `Overloaded` if the bytes would exceed the share of the caller or of the keyspace.
+    /// `Overloaded` if the bytes would exceed a share of the caller or of the keyspace.
     pub fn reserve(
         &self,
         pool: Pool,
         bytes: usize,
         caller: Holder,
         keyspace: impl FnOnce() -> Option<Holder>,
-    ) -> Result<Held, Failure> {
-        self.take(pool, bytes, caller, keyspace).map_err(|share| self.refusal(bytes, share))
+    ) -> Result<Reservation, Failure> {
+        let kind = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.pools[pool as usize] };
+        let counted = bytes.min(self.counted_bytes_max);
+        if kind.reserve.total() + counted <= kind.reserve.limit() {
+            let of_kind = Held::new(kind.reserve.clone(), counted);
+            return Ok(Reservation { of_kind, _of_common: None });
+        }
+        self.take_common(kind, counted, caller, keyspace()).map_err(|it| self.refusal(bytes, it))
     }
 
-    /// Waits until the bytes of a NATS message can be reserved. Such messages get only a part of
-    /// their pool, so that they leave room for the callers that can't wait. Cancel safe: yes.
-    pub async fn wait_for(&self, bytes: usize, caller: Holder) -> [Held; 2] {
-        let bytes = self.bytes_of_message(bytes);
+    /// Waits until the bytes of a NATS message can be reserved. Cancel safe: yes.
+    pub async fn wait_for(&self, bytes: usize, caller: Holder) -> Reservation {
+        let counted = self.bytes_of_message(bytes).min(self.counted_bytes_max);
         loop {
-            // With little memory, a whole message would never fit.
-            if let Ok(of_nats) = self.nats.take(caller, None, bytes.min(self.nats.limit() / 4))
-                && let Ok(of_pool) = self.take(Pool::Calls, bytes, caller, || None)
-            {
-                return [of_nats, of_pool];
+            match self.take_common(&self.nats, counted, caller, None) {
+                Ok(reservation) => return reservation,
+                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
             }
-            tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 
-    fn take(
+    fn take_common(
         &self,
-        pool: Pool,
+        kind: &Kind,
         bytes: usize,
         caller: Holder,
-        keyspace: impl FnOnce() -> Option<Holder>,
-    ) -> Result<Held, Share> {
-        let is_small = bytes <= SMALL_BYTES_MAX;
-        let at = (if is_small { Pool::Streams } else { pool }) as usize;
-        let budget = &self.pools[at];
-        // The first fifth counts for no holder, so that a node with little load takes no lock.
-        if (budget.total() + bytes) * 5 <= budget.limit() {
-            return Ok(Held::new(budget.clone(), bytes));
-        }
-        let keyspace = keyspace();
-        match budget.take(caller, keyspace, bytes) {
-            Err(_) if is_small => self.reserve.take(caller, keyspace, bytes),
-            // Such a request would starve beside a caller that keeps its share full.
-            Err(share) if bytes > budget.limit() / 16 && budget.share(caller).own < bytes => {
-                self.extra_places[at].take(Holder::Rest, None, 1).map_err(|_| share)
-            }
-            taken => taken,
-        }
+        keyspace: Option<Holder>,
+    ) -> Result<Reservation, Share> {
+        let of_kind = kind.part.take(caller, keyspace, bytes)?;
+        let of_common = self.common.take(caller, keyspace, bytes)?;
+        Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) })
     }
 
     fn refusal(&self, bytes: usize, share: Share) -> Failure {
         self.rejected.inc();
         let text = format!(
-            "request of {bytes} bytes refused: its {} has its share of the {} bytes for such \
-             requests, a part of request_memory_bytes",
+            "request of {bytes} bytes refused: its {} has its share of request_memory_bytes, which \
+             is {} bytes",
             share.holder.kind(),
-            self.pools[0].limit()
+            share.limit()
         );
         Failure::new(Code::Overloaded, text)
+    }
+}
+
+impl Reservation {
+    /// Whether the bytes count against shares, because the reserve had no room.
+    #[must_use]
+    pub fn has_holder(&self) -> bool {
+        self.of_kind.has_holder()
     }
 }
 
@@ -135,11 +155,10 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const POOLS: [Pool; 3] = [Pool::Calls, Pool::Sessions, Pool::Streams];
 
-    fn fill(budget: &RequestBudget, bytes: usize, connection: u64, keyspace: &str) -> Vec<Held> {
-        let (caller, keyspace) = (Holder::Connection(connection), Holder::keyspace(keyspace));
-        let reserve = || budget.reserve(Pool::Calls, bytes, caller, || Some(keyspace)).ok();
-        std::iter::from_fn(reserve).collect()
+    fn fill(budget: &RequestBudget, pool: Pool, bytes: usize, caller: Holder) -> Vec<Reservation> {
+        std::iter::from_fn(|| budget.reserve(pool, bytes, caller, || None).ok()).collect()
     }
 
     fn default_budget() -> RequestBudget {
@@ -147,32 +166,29 @@ mod tests {
     }
 
     #[test]
-    fn caller_gets_over_a_quarter_of_the_setting_and_leaves_room_for_others() {
+    fn all_kinds_stay_within_the_setting_and_each_keeps_its_reserve() {
         let budget = default_budget();
-        let callers = [(1, "a"), (2, "a"), (3, "b")];
-        let held = callers.map(|(connection, keyspace)| fill(&budget, MIB, connection, keyspace));
-        assert_eq!(held.each_ref().map(Vec::len), [67, 5, 6]);
-        assert_eq!(held[0].iter().filter(|it| !it.has_holder()).count(), 16, "these take no lock");
-        assert!(!fill(&budget, SMALL_BYTES_MAX, 1, "a").is_empty());
+        let large = POOLS.map(|pool| fill(&budget, pool, MIB, Holder::Rest));
+        assert_eq!(large.each_ref().map(Vec::len), [32 + 112, 32 + 16, 32]);
+        assert_eq!(large[0].iter().filter(|it| !it.has_holder()).count(), 32, "these take no lock");
+        let small = fill(&budget, Pool::Calls, SMALL_BYTES_MAX, Holder::Rest);
+        assert_eq!(small.len() * SMALL_BYTES_MAX, 32 * MIB);
     }
 
     #[test]
-    fn caller_at_its_share_leaves_the_extra_place_to_another() {
+    fn caller_that_uses_all_kinds_leaves_room_in_each() {
         let budget = default_budget();
-        let held = [1, 2].map(|connection| fill(&budget, 16 * MIB, connection, "a"));
-        assert_eq!(held.each_ref().map(Vec::len), [4, 1]);
+        let [first, second] = [1, 2].map(Holder::Connection);
+        let _large = POOLS.map(|pool| fill(&budget, pool, MIB, first));
+        let _small = fill(&budget, Pool::Calls, SMALL_BYTES_MAX, first);
+        assert_eq!(POOLS.map(|pool| fill(&budget, pool, MIB, second).len()), [11; 3]);
     }
 
     #[test]
-    fn arriving_messages_leave_room_for_small_requests() {
+    fn caller_at_its_share_leaves_room_for_the_largest_request() {
         let budget = default_budget();
-        let upload = |connection| {
-            budget.reserve(Pool::Streams, MIB, Holder::Connection(connection), || None).ok()
-        };
-        let of_one = Vec::from_iter(std::iter::from_fn(|| upload(0)));
-        let of_others = Vec::from_iter((1..).map_while(upload));
-        assert_eq!((of_one.len(), of_others.len()), (73, 6));
-        assert!(fill(&budget, SMALL_BYTES_MAX, 0, "a").len() > 800);
+        let held = [1, 2].map(|n| fill(&budget, Pool::Calls, 16 * MIB, Holder::Connection(n)));
+        assert_eq!(held.each_ref().map(Vec::len), [5, 2]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -183,21 +199,20 @@ mod tests {
             tokio::time::timeout(RETRY_AFTER * 9, waiting)
         };
         let mut held = Vec::new();
-        for (connection, expected) in [(1, 21), (2, 23)] {
-            while let Ok(next) = wait(connection).await {
-                held.push(next);
-            }
-            assert_eq!(held.len(), expected);
+        while let Ok(next) = wait(held.len() as u64).await {
+            held.push(next);
         }
-        assert_eq!(fill(&budget, MIB, 100, "a").len(), 27);
+        assert_eq!(held.len(), 55);
+        assert_eq!(fill(&budget, Pool::Calls, MIB, Holder::Connection(100)).len(), 32 + 16);
         drop(held);
         assert!(wait(1).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn largest_nats_message_fits_into_the_smallest_setting() {
+    async fn largest_messages_fit_into_the_smallest_setting() {
         let budget = RequestBudget::new(4 * MIB, 16 * MIB, Counter::default());
-        let waiting = budget.wait_for(2 * MIB, Holder::Connection(1));
-        assert!(tokio::time::timeout(RETRY_AFTER, waiting).await.is_ok());
+        let caller = Holder::Connection(1);
+        assert!(tokio::time::timeout(RETRY_AFTER, budget.wait_for(2 * MIB, caller)).await.is_ok());
+        assert_eq!(fill(&budget, Pool::Calls, 16 * MIB, caller).len(), 2);
     }
 }

@@ -291,6 +291,7 @@ mod tests {
 
     #[test]
     fn caller_that_does_not_read_is_refused_before_the_others() {
+        let _alone = crate::mutex::lock(&crate::shares::tests::USES_RESPONSES);
         let names = StreamQueryResponse::Names(vec![vec![0; CALLER_BYTES_MAX / 2].into()]);
         let body = Ok(ResponseBody::Stream(names));
         let admit = |caller| {

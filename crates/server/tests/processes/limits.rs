@@ -212,7 +212,7 @@ const LIMITS: [Limit; 15] = [
         quota: (None, None),
         take: step!(|team, n| team.watch_over_grpc(long_name(n)).await),
         at_once: 1,
-        told: "user app has 8970 watches of shard",
+        told: "user app has 9984 watches of shard",
         second_user: SecondUser::Served,
         free: NOTHING,
     },
@@ -221,7 +221,7 @@ const LIMITS: [Limit; 15] = [
         quota: (None, None),
         take: step!(|team, _| team.wait_for_messages().await),
         at_once: 1,
-        told: "user app has 14745 waiting calls",
+        told: "user app has 16384 waiting calls",
         second_user: SecondUser::Served,
         free: step!(|team, _| team.keys.stream(team.user).publish(NewMessage::default()).await),
     },
@@ -298,14 +298,14 @@ impl<'a> Team<'a> {
         stream.set_schedule(n.to_string(), Schedule::every(LONG * 60, message)).await.map(drop)
     }
 
-    /// Starts a tenth of a share of watches on a new connection.
+    /// Starts an eighth of a share of watches on a new connection.
     async fn watch_over_grpc(&self, key: String) -> Result<(), Failure> {
         let caller = Caller::log_in(&self.nodes.cluster.client_address(1), self.user).await;
         let mut kv = KvClient::new(caller.channel.clone());
         let keyspace = self.keys.name().to_owned();
         let watch = pb::WatchRequest { keyspace, start: key.into(), ..Default::default() };
         let mut watches = Vec::new();
-        for _ in 0..23 {
+        for _ in 0..32 {
             let started = kv.watch(caller.request(watch.clone())).await;
             watches.push(started.map_err(|status| from_status(&status))?);
         }

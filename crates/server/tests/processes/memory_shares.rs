@@ -86,7 +86,7 @@ async fn stall_puts(
     keyspace: fn(usize) -> String,
 ) -> Vec<ResponseFuture> {
     let mut puts = Vec::new();
-    for (n, connection) in connections.iter().cycle().take(40).enumerate() {
+    for (n, connection) in connections.iter().cycle().take(80).enumerate() {
         let put = pb::PutRequest {
             keyspace: keyspace(n),
             value: vec![7; 50_000].into(),

@@ -94,12 +94,12 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     let app = app.with_timeout(Duration::from_secs(2));
     let watch = || app.watch(Keys::one("app/a")).start();
     let patient = app.clone().with_timeout(LONG);
-    let all = (0..9000).map(|_| patient.watch(Keys::one("app/a")).start());
+    let all = (0..10_000).map(|_| patient.watch(Keys::one("app/a")).start());
     let mut watches = futures_util::future::try_join_all(all).await.unwrap();
     // The client tries until its deadline. If that passes during an attempt, it names only that.
     eventually("the refusal names the share", LONG, async || {
         let Err(refusal) = watch().await else { panic!("the share is exceeded") };
-        let is_named = refusal.message.contains("user app has 9000 watches");
+        let is_named = refusal.message.contains("user app has 10000 watches");
         is_named.then_some(()).ok_or(refusal.message)
     })
     .await;
@@ -107,7 +107,7 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     let all = list(&cluster, "root", "clients").await;
     let counts =
         all.iter().filter(|it| it["name"] == "watcher").filter_map(|it| it["watches"].as_u64());
-    assert_eq!(counts.sum::<u64>(), 9000);
+    assert_eq!(counts.sum::<u64>(), 10_000);
     watches.pop();
     patient.watch(Keys::one("app/a")).start().await.unwrap();
 }

@@ -15,7 +15,8 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
             "locks: names and values of the locks of a shard | 64 MiB",
             "streams: including dead-letter streams | 12,000",
             "streams: also those of JetStream | 64 MiB",
-            "streams: wait for the messages of a shard | 16,384",
+            "streams: wait for the messages of a shard",
+            "quotas: calls that wait for messages | 32,768",
         ],
     ),
     (
@@ -29,7 +30,8 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
             "locks: keys of a lease in a shard | 100,000 keys, 64 MiB",
             "locks: elections of a shard | 200,000",
             "locks: holders and waiters of a shard | 500,000",
-            "locks: wait for the locks of a shard | 16,384",
+            "locks: wait for the locks of a shard",
+            "quotas: calls that wait for locks | 32,768",
             "streams: consumers of a stream | 100",
             "streams: workers of a consumer | 1,000",
             "transactions: lock in one shard | 2,048",
@@ -72,7 +74,10 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
         &["subjects: subscriptions of a node | 256 MiB", "operations: | [subscriptions]"],
     ),
     ("largest_keyspace_is_dropped_in_one_transaction", &["scaling: 10,000 shards in a cluster"]),
-    ("live_views_are_limited_and_released", &["console: 64 live views"]),
+    (
+        "live_views_are_limited_and_released",
+        &["quotas: live views of the [console](console.md) | 128"],
+    ),
     ("streams_are_limited_in_number_and_time", &["grpc: 64 reflection streams"]),
     (
         "unread_ranges_and_replies_use_up_only_their_own_limits",

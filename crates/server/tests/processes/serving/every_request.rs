@@ -364,12 +364,12 @@ async fn every_exemption_is_needed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_gets_a_share_of_the_live_views_of_the_console() {
+async fn user_gets_half_of_the_live_views_of_the_console() {
     let node = Node::start().await;
     let address = node.nodes.cluster.http_address(1);
     let headers = node.console_headers("guest");
     let mut views = Vec::new();
-    for _ in 0..57 {
+    for _ in 0..64 {
         let mut view = TcpStream::connect(&address).await.unwrap();
         let request = format!("GET /api/cluster HTTP/1.1\r\nhost: {address}\r\n{headers}\r\n");
         view.write_all(request.as_bytes()).await.unwrap();
@@ -378,7 +378,7 @@ async fn user_gets_a_share_of_the_live_views_of_the_console() {
     }
     let open = |headers: &str| http_json(&address, "GET /api/cluster", headers, &json!(null));
     let (status, body) = open(&headers).unwrap();
-    assert!(status == 503 && body.to_string().contains("user guest has 57"), "{status} {body}");
+    assert!(status == 503 && body.to_string().contains("user guest has 64"), "{status} {body}");
     assert_eq!(open(&node.console_headers("app")).unwrap().0, 200);
     drop(views);
     eventually("the share is free again", LONG, async || match open(&headers).unwrap() {
