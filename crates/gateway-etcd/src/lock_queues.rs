@@ -1,7 +1,7 @@
 //! Lock queues with local waiters.
 //!
-//! One watch per queue serves all local waiters. When a key is deleted, the waiter whose key is now
-//! the oldest is notified.
+//! One watch serves all local waiters of one user in a queue, and counts against that user's share.
+//! When a key is deleted, the waiter whose key is now the oldest is notified.
 //!
 //! A lock is granted at a revision at which the waiter's key exists and no older one does. A
 //! lease's keys are deleted at the revision at which it ends, so a waiter whose lease has ended by
@@ -14,14 +14,13 @@
 //!   waiters have been notified and removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_api::{Event, EventKind, KeyValue};
 use atoll_base::{Code, Failure, Revision};
-use atoll_client::observer::{HeldBytes, take_share};
+use atoll_client::observer::{for_same_user, user_with_share};
 use atoll_client::{Keys, Watch};
-use atoll_cluster::RequestBody;
 use atoll_gateway::etcd::refusal::{refused, stopped};
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{Scope, spawn};
@@ -47,6 +46,19 @@ pub(super) enum WaitResult {
 type Waiter = oneshot::Sender<Result<WaitResult, Status>>;
 /// A key's position: its create revision, then the key to order those of one transaction.
 type Position = (Revision, Bytes);
+
+/// A queue as one user follows it. Users share no watch, so that none is refused for another's share.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    name: Bytes,
+    user: Option<Arc<str>>,
+}
+
+impl QueueId {
+    fn of_caller(name: &[u8]) -> Self {
+        Self { name: Bytes::copy_from_slice(name), user: user_with_share() }
+    }
+}
 
 /// One queue.
 #[derive(Default)]
@@ -125,20 +137,21 @@ fn notify(waiters: Option<Vec<Waiter>>, wait_result: WaitResult) {
     waiters.into_iter().flatten().for_each(|w| drop(w.send(Ok(wait_result))));
 }
 
-/// The queues of a store that this node follows, by their names.
+/// The queues of a store that this node follows.
 #[derive(Default)]
 pub(super) struct LockQueues {
-    all: Mutex<BTreeMap<Bytes, LockQueue>>,
+    all: Mutex<BTreeMap<QueueId, LockQueue>>,
 }
 
 impl LockQueues {
-    /// Whether the queue is being followed.
+    /// Whether the queue is being followed for the calling user.
     pub(super) fn is_followed(&self, name: &[u8]) -> bool {
-        lock(&self.all).contains_key(name)
+        let id = QueueId::of_caller(name);
+        lock(&self.all).contains_key(&id)
     }
 
-    fn with<T>(&self, name: &[u8], change: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
-        lock(&self.all).get_mut(name).map(change)
+    fn with<T>(&self, id: &QueueId, change: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
+        lock(&self.all).get_mut(id).map(change)
     }
 }
 
@@ -149,40 +162,37 @@ pub(super) async fn wait_result(
     position: Position,
 ) -> Result<WaitResult, Status> {
     let (waiter, receiver) = oneshot::channel();
+    let id = QueueId::of_caller(name);
     {
         let mut all = lock(&call.lock_queues.all);
-        if !all.contains_key(name) {
-            // The watch serves all waiters, so only the first is refused if its user has no room.
-            let share = take_share(call.store.shard, &RequestBody::Observe { lock: name.clone() });
-            let share = share.map_err(|failure| refused(&failure))?;
-            spawn(
-                Scope::Shared("the watch of an etcd lock queue"),
-                follow(call.clone().with_timeout(TIMEOUT), name.clone(), share),
-            );
-        }
-        all.entry(name.clone()).or_default().wait(position, waiter);
+        let state = all.entry(id).or_insert_with_key(|id| {
+            let following = follow(call.clone().with_timeout(TIMEOUT), id.clone());
+            spawn(Scope::Shared("the watch of an etcd lock queue"), for_same_user(following));
+            LockQueue::default()
+        });
+        state.wait(position, waiter);
     }
     receiver.await.unwrap_or_else(|_| Err(stopped()))
 }
 
 /// Watches a queue while it has local waiters.
-async fn follow(call: CallContext, name: Bytes, _share: HeldBytes) {
-    let ended = watch_queue(&call, &name).await;
+async fn follow(call: CallContext, id: QueueId) {
+    let ended = watch_queue(&call, &id).await;
     let Err(status) = ended else { return };
-    let state = lock(&call.lock_queues.all).remove(&name);
+    let state = lock(&call.lock_queues.all).remove(&id);
     let waiters = state.into_iter().flat_map(|state| state.waiters.into_values()).flatten();
     waiters.for_each(|w| drop(w.send(Err(status.clone()))));
 }
 
-async fn watch_queue(call: &CallContext, name: &Bytes) -> Result<(), Status> {
+async fn watch_queue(call: &CallContext, id: &QueueId) -> Result<(), Status> {
     loop {
-        let (revision, queue) = call.queue(name).await?;
-        if call.lock_queues.with(name, |state| state.begin(revision, queue)).is_none() {
+        let (revision, queue) = call.queue(&id.name).await?;
+        if call.lock_queues.with(id, |state| state.begin(revision, queue)).is_none() {
             return Ok(());
         }
-        let watch = call.keyspace.watch(Keys::prefix(prefix(name))).from(revision.next());
+        let watch = call.keyspace.watch(Keys::prefix(prefix(&id.name))).from(revision.next());
         let ended = match call.start_watch(watch).await {
-            Ok(watch) => apply_events(call, name, watch).await,
+            Ok(watch) => apply_events(call, id, watch).await,
             Err(failure) => Err(failure),
         };
         match ended {
@@ -195,14 +205,14 @@ async fn watch_queue(call: &CallContext, name: &Bytes) -> Result<(), Status> {
 }
 
 /// Applies the watch's events until the queue is unused.
-async fn apply_events(call: &CallContext, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
+async fn apply_events(call: &CallContext, id: &QueueId, mut watch: Watch) -> Result<(), Failure> {
     let mut check_at = Instant::now() + LINGER;
     loop {
         let Ok(next) = timeout_at(check_at, watch.next()).await else {
             check_at = Instant::now() + LINGER;
             let mut all = lock(&call.lock_queues.all);
-            if all.get_mut(name).is_none_or(LockQueue::is_unused) {
-                all.remove(name);
+            if all.get_mut(id).is_none_or(LockQueue::is_unused) {
+                all.remove(id);
                 return Ok(());
             }
             continue;
@@ -210,7 +220,7 @@ async fn apply_events(call: &CallContext, name: &Bytes, mut watch: Watch) -> Res
         let ended = || Failure::new(Code::Internal, "the watch of a queue ended");
         let changes = next.ok_or_else(ended)??;
         call.store.observe_revision(changes.through);
-        call.lock_queues.with(name, |state| state.take(changes.events, changes.through));
+        call.lock_queues.with(id, |state| state.take(changes.events, changes.through));
     }
 }
 

@@ -89,7 +89,7 @@ async fn bind_in(
         for (consumer, subject) in node.streams.push_consumers(name, chunk.to_vec()).await? {
             let subject = String::from_utf8_lossy(&subject);
             let user = user_of(node, &consumer, &subject);
-            if !node.bind(&consumer, user.as_deref()) {
+            if !node.bind(&consumer, user.as_ref()) {
                 node.ctx.subjects.lookups.add(&subject);
             }
         }

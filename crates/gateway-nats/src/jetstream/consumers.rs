@@ -301,7 +301,7 @@ fn is_bound(call: &ApiCall<'_>, consumer: &Consumer, config: &ConsumerConfig) ->
 /// Starts a push consumer's deliveries to the subscriptions that exist, on any node.
 pub(super) fn start_pushing(call: &ApiCall<'_>, consumer: &Consumer, config: &ConsumerConfig) {
     let subjects = &call.node.ctx.subjects;
-    if is_bound(call, consumer, config) && !call.node.bind(consumer, Some(&*call.login.requester()))
+    if is_bound(call, consumer, config) && !call.node.bind(consumer, Some(&call.login.requester()))
     {
         subjects.lookups.add(&config.deliver_subject);
     }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use atoll_base::Feature;
+use atoll_client::observer::{Observer, observed};
 use atoll_cluster::catalog::StreamName;
 use atoll_gateway::access::Access;
 use atoll_gateway::deadline::stopped;
@@ -72,11 +73,11 @@ impl Dispatchers {
     }
 
     /// Returns the queue of a consumer's dispatcher, which is started if needed; `None` if the node
-    /// or the user has too many. A dispatcher counts for the user who starts it, until it ends.
+    /// or the user has too many. A dispatcher and its waiting call count for the user who starts it.
     pub(super) fn start(
         self: &Arc<Self>,
         consumer: &Consumer,
-        user: Option<&Requester>,
+        user: Option<&Arc<Requester>>,
     ) -> Option<mpsc::Sender<Input>> {
         let mut running = lock(&self.running);
         if let Some(sender) = running.get(&key(consumer)).filter(|it| !it.is_closed()) {
@@ -86,6 +87,8 @@ impl Dispatchers {
             return None;
         }
         let share = user.map(|it| it.take_share(Resource::Dispatchers, 1)).transpose().ok()?;
+        let share = share.flatten();
+        let observer = user.filter(|_| share.is_some()).map(|it| it.clone() as Arc<dyn Observer>);
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         running.insert(key(consumer), sender.clone());
         let dispatcher = Dispatcher::new(self.clone(), consumer.clone(), inputs);
@@ -101,7 +104,7 @@ impl Dispatchers {
                 });
             });
             tokio::select! {
-                () = dispatcher.run() => {}
+                () = observed(observer, dispatcher.run()) => {}
                 () = stopped(stop) => {}
             }
         });
@@ -143,7 +146,11 @@ impl Dispatchers {
 
     /// Has a push consumer deliver to this node's subscriptions. Returns false if it must be tried
     /// again.
-    pub(super) fn bind(self: &Arc<Self>, consumer: &Consumer, user: Option<&Requester>) -> bool {
+    pub(super) fn bind(
+        self: &Arc<Self>,
+        consumer: &Consumer,
+        user: Option<&Arc<Requester>>,
+    ) -> bool {
         self.start(consumer, user).is_some_and(|it| it.try_send(Input::Bind).is_ok())
     }
 

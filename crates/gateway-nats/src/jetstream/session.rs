@@ -115,7 +115,7 @@ impl Session {
                 // Faster than the node's lookup, which also needs a response of every shard.
                 Request::Subscribed(pattern) => {
                     if let Some((consumer, _)) = self.pushing.get(pattern.as_str()) {
-                        self.node.bind(consumer, Some(&*login.requester()));
+                        self.node.bind(consumer, Some(&login.requester()));
                     }
                 }
                 Request::Unsubscribed(pattern) => {
@@ -228,7 +228,7 @@ impl Session {
             Err(status) => return open.end(|| inbox.status(status)),
         };
         let user = lock(&self.client.login).requester();
-        match (self.node.admit_pull(&user, open), self.node.start(consumer, Some(&*user))) {
+        match (self.node.admit_pull(&user, open), self.node.start(consumer, Some(&user))) {
             (Some(permit), Some(dispatcher)) => {
                 let pull = Box::new(Receiver::pull(inbox, request, envelope.arrived_at, permit));
                 let _ = dispatcher.send(Input::Pull(pull)).await;

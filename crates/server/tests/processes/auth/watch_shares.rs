@@ -3,15 +3,21 @@
 use std::time::Duration;
 
 use atoll_client::{Action, KeyEnd, Keys, KeyspaceSpec, Permission};
+use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
 use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_transport::stub::v3lockpb::lock_client::LockClient;
+use atoll_wire::etcd::etcdserverpb::LeaseGrantRequest;
+use atoll_wire::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use atoll_wire::v1 as pb;
+use bytes::Bytes;
+use tonic::{Code, Status};
 
 use super::grpc::Caller;
 use super::{LONG, enable, grant_guest, log_in};
 use crate::harness::{Cluster, eventually, within};
 
-/// A watch of so long a key counts 39 times. So 230 of them are the share of 9,000.
+/// A watch of so long a key counts 39 times. So 256 of them and 16 others are the share.
 const KEY_BYTES: usize = 16_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,16 +49,16 @@ async fn watches_through_all_apis_and_nodes_use_one_share() {
     }
     let keys = log_in(&cluster, "guest").await.keyspace("one");
     let mut of_library = Vec::new();
-    for _ in 0..20 {
+    for _ in 0..46 {
         of_library.push(keys.watch(Keys::one(key.clone())).start().await.unwrap());
     }
 
     for caller in &callers {
         // A gateway does not wait for the share, however much time the call has.
         let refusal = within("a refusal", LONG, over_grpc(caller, LONG * 10)).await.unwrap_err();
-        assert!(refusal.contains("has 8970 watches of shard"), "{refusal}");
+        assert!(refusal.contains("has 9984 watches of shard"), "{refusal}");
     }
-    for _ in 0..30 {
+    for _ in 0..16 {
         of_library.push(keys.watch(Keys::one("short")).start().await.unwrap());
     }
     for caller in &callers {
@@ -62,11 +68,64 @@ async fn watches_through_all_apis_and_nodes_use_one_share() {
         let first =
             async { client.observe(caller.request(observe)).await?.into_inner().message().await };
         let refusal = within("the observer ends", LONG, first).await.unwrap_err();
-        assert!(refusal.message().contains("has 9000 watches of shard"), "{refusal}");
+        assert!(refusal.message().contains("has 10000 watches of shard"), "{refusal}");
     }
     root.keyspace("one").watch(Keys::one(key.clone())).start().await.unwrap();
     watches.clear();
     for caller in &callers {
         eventually("the share is free again", LONG, async || over_grpc(caller, LONG).await).await;
+    }
+}
+
+/// Waits for the lock `app/l` of etcd's API with a new lease, and returns the key that holds it.
+async fn lock_over_etcd(caller: &Caller) -> Result<Bytes, Status> {
+    let grant = caller.request(LeaseGrantRequest { ttl: 600, id: 0 });
+    let lease = LeaseClient::new(caller.channel.clone()).lease_grant(grant).await?.into_inner().id;
+    let lock = caller.request(LockRequest { name: "app/l".into(), lease });
+    Ok(LockClient::new(caller.channel.clone()).lock(lock).await?.into_inner().key)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_of_an_etcd_lock_counts_as_a_watch_of_each_user_who_waits() {
+    let cluster = Cluster::start(3, &[]).await;
+    let root = enable(&cluster).await;
+    let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::new("etcd") };
+    root.create_keyspace(&spec).await.unwrap();
+    let (start, end) = ("".into(), KeyEnd::ToEnd);
+    let all = Permission { keyspace: "etcd".into(), start, end, action: Action::ReadWrite };
+    grant_guest(&root, all).await;
+    let keys = log_in(&cluster, "guest").await.keyspace("etcd");
+    let mut watches = Vec::new();
+    for (count, key) in [(256, "k".repeat(KEY_BYTES)), (16, "short".to_owned())] {
+        for _ in 0..count {
+            let watch = async || keys.watch(Keys::one(key.clone())).start().await;
+            let watch = async || watch().await.map_err(|it| it.to_string());
+            watches.push(eventually("the node knows the permission", LONG, watch).await);
+        }
+    }
+
+    // Two of the nodes pass the watch of the queue on to the third.
+    for node in 1..=3 {
+        let address = cluster.client_address(node);
+        let app = Caller::log_in(&address, "app").await;
+        let guest = Caller::log_in(&address, "guest").await;
+        let unlock = async |key| {
+            let request = app.request(UnlockRequest { key });
+            LockClient::new(app.channel.clone()).unlock(request).await.unwrap();
+        };
+        let holder = lock_over_etcd(&app).await.unwrap();
+        let refuse_and_unlock = async {
+            eventually("the waiter is refused", LONG, async || {
+                match lock_over_etcd(&guest).await {
+                    Err(status) if status.code() == Code::ResourceExhausted => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            })
+            .await;
+            unlock(holder).await;
+        };
+        let both = async { tokio::join!(lock_over_etcd(&app), refuse_and_unlock) };
+        let (next_holder, ()) = within("the other user's waiter is served", LONG, both).await;
+        unlock(next_holder.unwrap()).await;
     }
 }
