@@ -114,6 +114,7 @@ impl BenchArgs {
         }
         if let Some(cached) = &cached {
             self.warm(cached).await?;
+            note!("the cache is filled");
         }
         let stop = Arc::new(AtomicBool::new(false));
         let mut rng = Rng::new(self.seed);

@@ -27,8 +27,8 @@ macro_rules! tours {
 }
 
 tours! {
-    remote_calls message_passing publish_subscribe locks transactions consistency raft
-    primary_backup quorums conflicts partitioning regions caching mapreduce speed_up
+    remote_calls message_passing publish_subscribe locks semaphores transactions consistency raft
+    primary_backup quorums conflicts sample_store partitioning regions caching mapreduce speed_up
 }
 
 #[tokio::test]
