@@ -59,7 +59,8 @@ pub(crate) fn print(
 ) -> Result<(), Problem> {
     print_line(format!("cluster {:016x}", status.cluster_id))?;
     let facts: Vec<_> = status.nodes.iter().filter_map(|n| n.facts.as_ref().ok()).collect();
-    let format = facts.iter().map(|f| f.format).max();
+    // A new node switches to the catalog's format a moment after its start.
+    let format = facts.iter().map(|f| f.format.max(catalog.format())).max();
     let supported = facts.iter().map(|f| f.format_max).min();
     if let (Some(format), Some(supported)) = (format, supported)
         && format < supported

@@ -33,6 +33,12 @@ pub enum HasTls {
     No,
 }
 
+/// Whether the host of `address` is `0.0.0.0` or `[::]`, which leads each caller to its own machine.
+#[must_use]
+pub fn is_unspecified(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok_and(|it| it.ip().is_unspecified())
+}
+
 /// Whether `address` is a host and a port.
 pub(crate) fn has_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| {

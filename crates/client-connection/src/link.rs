@@ -18,6 +18,8 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+#[doc(hidden)]
+pub use crate::address::is_unspecified;
 pub use credentials::{CallToken, Credentials};
 pub use local::{Answers, InProcessNode, LocalLink};
 pub use remote::{RemoteLink, RemoteLinks};

@@ -7,6 +7,7 @@ use atoll_base::NodeId;
 use atoll_cluster::catalog::NodeRecord;
 use tonic::transport::Channel;
 
+use crate::address::is_unspecified;
 use crate::ids::random;
 
 /// How many nodes are asked at once to relay a session.
@@ -21,6 +22,8 @@ struct State {
     /// The id and the peer address.
     nodes: BTreeMap<String, (NodeId, String)>,
     connections: BTreeMap<String, Weak<Channel>>,
+    /// The address of the last direct connection, unless its host is unspecified.
+    reached: Option<String>,
 }
 
 impl Directory {
@@ -38,11 +41,22 @@ impl Directory {
         self.lock().nodes.get(address).cloned()
     }
 
+    /// Where to connect to for this client address. The only node of a cluster may advertise
+    /// `0.0.0.0`, as in a container. It is then at the address that the user gave.
+    pub(super) fn destination(&self, address: &str) -> String {
+        let state = self.lock();
+        let is_unknown = state.nodes.len() == 1 && is_unspecified(address);
+        state.reached.as_deref().filter(|_| is_unknown).unwrap_or(address).to_owned()
+    }
+
     /// Offers a direct connection as a relay, for as long as the result is kept.
     pub(super) fn on_connected(&self, address: &str, channel: Channel) -> Arc<Channel> {
         let (mut state, channel) = (self.lock(), Arc::new(channel));
         state.connections.retain(|_, known| known.strong_count() > 0);
         state.connections.insert(address.to_owned(), Arc::downgrade(&channel));
+        if !is_unspecified(address) {
+            state.reached = Some(address.to_owned());
+        }
         channel
     }
 

@@ -94,7 +94,8 @@ impl RemoteLinks {
         };
         let node = self.directory.node(address).filter(|_| self.credentials.is_node());
         let peer_port = async { at(&node?.1).await.ok() };
-        first_of(at(address), HEAD_START, peer_port).await
+        let destination = self.directory.destination(address);
+        first_of(at(&destination), HEAD_START, peer_port).await
     }
 }
 

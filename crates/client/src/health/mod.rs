@@ -47,7 +47,7 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     findings.extend(links.check_faults());
     findings.extend(shards::check(&status, &catalog, &links, &measured));
     findings.extend(catch_up::check(&measured));
-    findings.extend(nodes::check_hosts(&status));
+    findings.extend(nodes::check_hosts(&status, catalog.format()));
     findings.extend(regions::check(&status, &catalog));
     findings.extend(sites::check(&catalog));
     findings.extend(damage::check(&links));

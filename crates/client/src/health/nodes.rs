@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::NodeId;
+use atoll_base::{ClusterFormat, NodeId};
+use atoll_client_lite::link::is_unspecified;
 use atoll_client_lite::{ClusterStatus, NodeInfo, NodeStatus};
 use atoll_text::finding::{Finding, Level, check_free_space};
 
@@ -10,19 +11,19 @@ const CLOCK_SPREAD_MAX_MS: u64 = 500;
 /// How the versions begin that `docs/advisory-lost-writes.md` is about.
 const VERSIONS_THAT_LOSE_WRITES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
-pub(super) fn check_hosts(status: &ClusterStatus) -> Vec<Finding> {
+pub(super) fn check_hosts(status: &ClusterStatus, format: ClusterFormat) -> Vec<Finding> {
     let nodes: Vec<_> =
         status.nodes.iter().filter_map(|n| Some((n.node.id, n.facts.as_ref().ok()?))).collect();
     let offsets = nodes.iter().filter_map(|(id, info)| Some((info.clock_offset_ms?, *id)));
     let mut findings = check_disks(&nodes);
     findings.extend(check_clocks(&offsets.collect()));
-    findings.extend(check_versions(&nodes));
+    findings.extend(check_versions(&nodes, format));
     findings.extend(nodes.iter().filter_map(|(id, info)| check_advisory(*id, &info.version)));
     findings
 }
 
 pub(super) fn check(status: &ClusterStatus) -> Vec<Finding> {
-    let down = status.nodes.iter().filter_map(check_response);
+    let down = status.nodes.iter().filter_map(|node| check_response(node, status.nodes.len()));
     let unmarked = status.nodes.iter().filter(|n| n.node.incarnation.0 == 0).map(|n| {
         let text = format!(
             "node {} has never run in this cluster. If its folder has data, that belongs to an \
@@ -41,14 +42,18 @@ pub(super) fn check(status: &ClusterStatus) -> Vec<Finding> {
     findings
 }
 
-fn check_response(status: &NodeStatus) -> Option<Finding> {
+fn check_response(status: &NodeStatus, node_count: usize) -> Option<Finding> {
     let cause = &status.facts.as_ref().err().or(status.replicas.as_ref().err())?.message;
     let (id, address) = (status.node.id, &status.node.client_address);
     let silent = format!("node {id} at {address} does not respond");
     // The status of replicas may be relayed by another node.
     Some(match status.replicas.is_ok() {
         true => {
-            let remedy = "other nodes reach it, so check the way to its client port";
+            let remedy = match node_count {
+                _ if is_unspecified(address) => "give its host in the setting bootstrap",
+                1 => "check the way to that address",
+                _ => "other nodes reach it, so check the way to its client port",
+            };
             Finding::warn("nodes", format!("{silent} from here ({cause}): {remedy}"))
         }
         false => Finding::bad("nodes", format!("{silent} ({cause}): start or replace it")),
@@ -79,7 +84,8 @@ fn check_clocks(offsets_ms: &BTreeSet<(i64, NodeId)>) -> Option<Finding> {
     })
 }
 
-fn check_versions(nodes: &[(NodeId, &NodeInfo)]) -> Option<Finding> {
+/// `format` is that of the catalog, to which a new node switches a moment after its start.
+fn check_versions(nodes: &[(NodeId, &NodeInfo)], format: ClusterFormat) -> Option<Finding> {
     let (first, info) = nodes.first()?;
     let build = |info: &NodeInfo| format!("{} (up to format {})", info.version, info.format_max);
     if let Some((id, other)) = nodes.iter().find(|(_, other)| build(other) != build(info)) {
@@ -87,8 +93,9 @@ fn check_versions(nodes: &[(NodeId, &NodeInfo)]) -> Option<Finding> {
         let text = format!("node {first} runs {one}, node {id} {other}: finish the upgrade");
         return Some(Finding::warn("versions", text));
     }
-    let text = format!("{}, format {}", info.version, info.format);
-    Some(match info.format < info.format_max {
+    let format = format.max(info.format);
+    let text = format!("{}, format {format}", info.version);
+    Some(match format < info.format_max {
         true => Finding::warn("versions", format!("{text}: run atoll cluster upgrade")),
         false => Finding::ok("versions", text),
     })
@@ -121,6 +128,23 @@ mod tests {
         for version in ["0.4.0", "0.10.0", "0.30.1", "1.0.3", env!("CARGO_PKG_VERSION")] {
             assert_eq!(check_advisory(NodeId(2), version), None);
         }
+    }
+
+    #[test]
+    fn upgrade_is_advised_only_if_the_cluster_has_an_older_format() {
+        let new_node = NodeInfo {
+            version: "0.5.0".to_owned(),
+            format_max: ClusterFormat::NEWEST,
+            format: ClusterFormat::FIRST,
+            uptime: std::time::Duration::ZERO,
+            clock_offset_ms: None,
+            disk_used_bytes: 0,
+            disk_free_bytes: 0,
+            memory_bytes: 0,
+        };
+        let level = |format| check_versions(&[(NodeId(1), &new_node)], format).unwrap().level;
+        assert_eq!(level(ClusterFormat::NEWEST), Level::Ok);
+        assert_eq!(level(ClusterFormat::FIRST), Level::Warn);
     }
 
     #[test]
