@@ -23,6 +23,13 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout of one connection attempt, chosen so that the search fails within two seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1600);
 
+/// What a command does with a keyspace.
+#[derive(Clone, Copy)]
+pub(crate) enum Intent {
+    Read,
+    Change,
+}
+
 /// Endpoints, credentials and timeout.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EndpointArgs {
@@ -77,8 +84,12 @@ impl ConnectArgs {
     }
 
     /// Connects, and returns a keyspace whose changes are guarded by the locks in `ATOLL_GUARD`.
-    pub(crate) async fn keyspace(&self, name: &str) -> Result<Keyspace, Problem> {
-        guard::inherit(self.client_for_reads().await?.keyspace(name)).await
+    pub(crate) async fn keyspace(&self, name: &str, intent: Intent) -> Result<Keyspace, Problem> {
+        let keyspace = self.client_for_reads().await?.keyspace(name);
+        match intent {
+            Intent::Read => guard::inherit(keyspace).await,
+            Intent::Change => guard::for_changes(keyspace).await,
+        }
     }
 
     pub(crate) async fn client_with(&self, options: Options) -> Result<Client, Problem> {
@@ -114,15 +125,22 @@ impl ConnectArgs {
 }
 
 impl EndpointArgs {
+    fn context_in_use(&self) -> Result<Option<String>, Problem> {
+        match &self.context_name {
+            None if self.endpoints.is_empty() => {
+                Ok(Contexts::read()?.current_name().map(str::to_owned))
+            }
+            name => Ok(name.clone()),
+        }
+    }
+
     /// Combines flags and context. A context's credentials never go to other endpoints.
     fn resolve(&self) -> Result<Context, Problem> {
         let at = |endpoints| Context { endpoints, ..Context::default() };
-        let context = match &self.context_name {
-            Some(name) => Contexts::read()?.get(name)?,
-            None if !self.endpoints.is_empty() => at(self.endpoints.clone()),
-            None => {
-                Contexts::read()?.current()?.unwrap_or_else(|| at(vec![DEFAULT_ENDPOINT.into()]))
-            }
+        let context = match self.context_in_use()? {
+            Some(name) => Contexts::read()?.get(&name)?,
+            None if self.endpoints.is_empty() => at(vec![DEFAULT_ENDPOINT.into()]),
+            None => at(self.endpoints.clone()),
         };
         if let Some(other) = self.endpoints.iter().find(|given| !context.endpoints.contains(given))
         {
@@ -155,6 +173,9 @@ impl EndpointArgs {
 
     async fn connect(&self, options: Options) -> Result<Client, Problem> {
         let Context { endpoints, tls_dir, user, password_file, region } = self.resolve()?;
+        if let Some(name) = self.context_in_use()? {
+            guard::CONTEXT.get_or_init(|| name);
+        }
         let advice = match (self.endpoints.is_empty(), &tls_dir) {
             (true, _) if endpoints == [DEFAULT_ENDPOINT] => {
                 "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`"
@@ -226,7 +247,11 @@ pub(crate) struct DataArgs {
 
 impl DataArgs {
     pub(crate) async fn keyspace(&self) -> Result<Keyspace, Problem> {
-        self.connect.keyspace(&self.keyspace).await
+        self.keyspace_to(Intent::Change).await
+    }
+
+    pub(crate) async fn keyspace_to(&self, intent: Intent) -> Result<Keyspace, Problem> {
+        self.connect.keyspace(&self.keyspace, intent).await
     }
 
     pub(crate) fn format(&self) -> Format {

@@ -124,6 +124,10 @@ impl Contexts {
         })
     }
 
+    pub(crate) fn current_name(&self) -> Option<&str> {
+        self.current.as_deref()
+    }
+
     pub(crate) fn current(&self) -> Result<Option<Context>, Problem> {
         self.current.as_deref().map(|name| self.get(name)).transpose()
     }
@@ -158,6 +162,17 @@ impl Contexts {
         }
         if format == Format::Table { print_line(rows) } else { Ok(()) }
     }
+}
+
+/// The name and the endpoints of the context that commands use without flags, if they use one.
+#[must_use]
+pub fn default_context() -> Option<(String, Vec<String>)> {
+    let file = Contexts::read().ok()?;
+    let is_overridden = std::env::var_os("ATOLL_ENDPOINTS").is_some();
+    let current = file.current.clone().filter(|_| !is_overridden);
+    let name = std::env::var("ATOLL_CONTEXT").ok().or(current)?;
+    let endpoints = file.get(&name).ok()?.endpoints;
+    Some((name, endpoints))
 }
 
 pub(crate) fn path() -> Option<PathBuf> {

@@ -8,7 +8,7 @@ use atoll_client::{Copies, Keyspace, SessionToken, Written};
 use clap::Args;
 use serde_json::json;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
 use super::output::Format;
 use super::text::TextArgs;
@@ -75,8 +75,8 @@ impl KvArgs {
     }
 
     /// The keyspace with these options.
-    pub(crate) async fn keyspace(&self) -> Result<Keyspace, Problem> {
-        self.apply(self.data.keyspace().await?)
+    pub(crate) async fn keyspace(&self, intent: Intent) -> Result<Keyspace, Problem> {
+        self.apply(self.data.keyspace_to(intent).await?)
     }
 
     fn apply(&self, mut keyspace: Keyspace) -> Result<Keyspace, Problem> {

@@ -15,6 +15,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::confirm::{confirm, has_terminal};
+use super::connect::Intent;
 use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
@@ -66,7 +67,7 @@ impl PutArgs {
         let (key, value) = (encoding.decode(&self.key)?, self.value()?);
         let lease = self.lease.map(LeaseId);
         let op = PutOp { key, value, lease, prev_kv: self.previous, ..PutOp::default() };
-        let keyspace = self.guards.over(self.kv.keyspace().await?).await?;
+        let keyspace = self.guards.over(self.kv.keyspace(Intent::Change).await?).await?;
         let is_plain = lease.is_none() && !self.previous && !self.guards.is_given();
         if is_plain && keyspace.protocol().await? == Protocol::Leaderless {
             let written = match self.ttl {
@@ -191,7 +192,7 @@ impl GetArgs {
         if self.versions {
             return self.print_versions(key).await;
         }
-        let keyspace = self.kv.keyspace().await?;
+        let keyspace = self.kv.keyspace(Intent::Read).await?;
         if let Some(time) = self.fresh.as_of {
             let past = time.snapshot(&keyspace, &Keys::one(key.clone())).await?;
             options.at = past.parts().next().map(|part| part.revision);
@@ -235,7 +236,7 @@ impl GetArgs {
 
     async fn print_versions(&self, key: Bytes) -> Result<Ended, Problem> {
         let encoding = self.kv.text.encoding();
-        let keyspace = self.kv.keyspace().await?;
+        let keyspace = self.kv.keyspace(Intent::Read).await?;
         let found = keyspace.versions(key).await?;
         self.kv.save(&keyspace)?;
         if found.values.is_empty() {
@@ -332,7 +333,7 @@ impl DeleteArgs {
                 ));
             }
         };
-        let keyspace = self.guards.over(self.kv.keyspace().await?).await?;
+        let keyspace = self.guards.over(self.kv.keyspace(Intent::Change).await?).await?;
         if self.all && !self.yes && has_terminal() {
             confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
         }

@@ -7,7 +7,7 @@ use atoll_text::quantity;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
 use super::output::id_json;
 use super::supervised_command::{SupervisedCommandArgs, interrupted, unless_interrupted};
@@ -47,7 +47,8 @@ pub struct ElectArgs {
 
 impl ElectArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let keyspace = self.data.keyspace().await?;
+        let intent = if self.value.is_none() { Intent::Read } else { Intent::Change };
+        let keyspace = self.data.keyspace_to(intent).await?;
         let client = keyspace.client().clone();
         let mut election = keyspace.election(self.text.encoding().decode(&self.name)?);
         let Some(value) = &self.value else {

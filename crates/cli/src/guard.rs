@@ -2,14 +2,18 @@
 //!
 //! A command gets the guards of the variable with its connection (`connect`): a keyspace has them
 //! attached, and a client is handed out only after they are confirmed, unless it is for reads.
+//! So each change passes [`for_changes`], which also tells a user at a terminal its context.
 
 use std::ffi::{OsStr, OsString};
+use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::sync::{Once, OnceLock};
 
 use atoll_client::{Bytes, Client, Code, Failure, Guard, Keyspace, KeyspaceId, Token};
 use clap::Args;
 
 use super::exit::Problem;
+use super::output::note;
 use super::text::Encoding;
 
 /// Environment variable with the guards of all enclosing `atoll lock` commands, one per line.
@@ -19,6 +23,9 @@ const GUARD: &str = "ATOLL_GUARD";
 const GUARD_IDS: &str = "ATOLL_GUARD_IDS";
 /// No keyspace has this id, so the client takes a guard with it for that of a dropped keyspace.
 const DROPPED: KeyspaceId = KeyspaceId(0);
+
+/// The name of the context through which this process connects.
+pub(crate) static CONTEXT: OnceLock<String> = OnceLock::new();
 
 /// Guards of a write.
 #[derive(Args, Clone, Debug)]
@@ -55,6 +62,15 @@ impl GuardArgs {
     }
 }
 
+/// As [`inherit`], for a command that is about to change something.
+pub(crate) async fn for_changes(keyspace: Keyspace) -> Result<Keyspace, Problem> {
+    static NOTE: Once = Once::new();
+    if let Some(name) = CONTEXT.get().filter(|_| io::stderr().is_terminal()) {
+        NOTE.call_once(|| note!("using context {name}"));
+    }
+    inherit(keyspace).await
+}
+
 /// Attaches the guards in [`GUARD`] to `keyspace`. They don't affect its reads.
 pub(crate) async fn inherit(mut keyspace: Keyspace) -> Result<Keyspace, Problem> {
     for text in lines_of(GUARD) {
@@ -80,7 +96,7 @@ pub(crate) async fn inherit(mut keyspace: Keyspace) -> Result<Keyspace, Problem>
 /// Fails unless the locks in [`GUARD`] are held now. For changes that can't carry a guard.
 pub(crate) async fn confirm(client: &Client) -> Result<(), Problem> {
     let name = std::env::var("ATOLL_KEYSPACE").unwrap_or_else(|_| "default".to_owned());
-    Ok(inherit(client.keyspace(&name)).await?.confirm_guards().await?)
+    Ok(for_changes(client.keyspace(&name)).await?.confirm_guards().await?)
 }
 
 /// The keyspace in which the innermost `atoll lock` with this guard has got it.

@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::cluster_status::size;
-use crate::connect::{ConnectArgs, DataArgs};
+use crate::connect::{ConnectArgs, DataArgs, Intent};
 use crate::defragment;
 use crate::exit::{Ended, Problem};
 use crate::expiry::show;
@@ -60,15 +60,18 @@ pub struct CompactArgs {
 
 impl HistoryArgs {
     pub(crate) async fn run(&self) -> Result<(), Problem> {
-        let keyspace = self.connect.keyspace(&self.name).await?;
         let has_own_window = |(_, it): &(ShardId, ShardHistory)| !it.is_undo_window_default;
         let mut limits = HistoryLimits::default();
         (limits.age, limits.bytes, limits.revisions) = (self.keep, self.max_bytes, self.revisions);
+        let sets_limits = self.default || self.unlimited || limits != HistoryLimits::default();
+        let is_change = sets_limits || self.undo_window.is_some();
+        let intent = if is_change { Intent::Change } else { Intent::Read };
+        let keyspace = self.connect.keyspace(&self.name, intent).await?;
         // In this order, the shards have a window between the steps too.
         if self.undo_window.is_some() {
             keyspace.set_undo_window(self.undo_window).await?;
         }
-        if self.default || self.unlimited || limits != HistoryLimits::default() {
+        if sets_limits {
             keyspace.limit_history((!self.default).then_some(limits)).await?;
         }
         if self.default && keyspace.history().await?.iter().any(has_own_window) {

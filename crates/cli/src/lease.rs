@@ -8,7 +8,7 @@ use atoll_text::quantity;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line, print_lines};
 use super::supervised_command::interrupted;
@@ -78,8 +78,8 @@ struct ShardArgs {
 }
 
 impl ShardArgs {
-    async fn leases(&self) -> Result<Leases, Problem> {
-        Ok(self.leases_in(&self.data.keyspace().await?))
+    async fn leases(&self, intent: Intent) -> Result<Leases, Problem> {
+        Ok(self.leases_in(&self.data.keyspace_to(intent).await?))
     }
 
     fn leases_in(&self, keyspace: &atoll_client::Keyspace) -> Leases {
@@ -142,7 +142,7 @@ async fn grant(at: &ShardArgs, ttl: Duration, id: Option<u64>) -> Result<Ended, 
 }
 
 async fn renew(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
-    let Some(ttl) = at.leases().await?.renew(LeaseId(id)).await? else {
+    let Some(ttl) = at.leases(Intent::Change).await?.renew(LeaseId(id)).await? else {
         note!("not found");
         return Ok(Ended::NotFound);
     };
@@ -153,7 +153,7 @@ async fn renew(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
 }
 
 async fn keep(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
-    let lease = at.leases().await?.keep(LeaseId(id)).await?;
+    let lease = at.leases(Intent::Change).await?.keep(LeaseId(id)).await?;
     note!("keeping lease {id} alive; press Ctrl-C to stop");
     tokio::select! {
         () = lease.lost() => {
@@ -165,10 +165,12 @@ async fn keep(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
 }
 
 async fn list(at: &ShardArgs) -> Result<Ended, Problem> {
-    print_lines(at.leases().await?.list().await?.iter().map(|id| match at.data.format() {
-        Format::Json => json!({ "lease": id_json(id.0) }).to_string(),
-        Format::Table => id.0.to_string(),
-    }))?;
+    print_lines(at.leases(Intent::Read).await?.list().await?.iter().map(
+        |id| match at.data.format() {
+            Format::Json => json!({ "lease": id_json(id.0) }).to_string(),
+            Format::Table => id.0.to_string(),
+        },
+    ))?;
     Ok(Ended::Success)
 }
 
@@ -178,7 +180,7 @@ async fn show(
     id: LeaseId,
     keys: Include,
 ) -> Result<Ended, Problem> {
-    let status = at.leases().await?.status(id, keys).await?;
+    let status = at.leases(Intent::Read).await?.status(id, keys).await?;
     let keys: Vec<String> = status.keys.iter().map(|key| encoding.show(key)).collect();
     let (ttl, left) = (status.ttl.as_millis() as u64, status.left.as_millis() as u64);
     let object = json!({

@@ -65,6 +65,7 @@ pub use atoll_client::json::{self as cluster_json, job_json};
 pub use atoll_text::{note, quantity, show};
 use clap::Subcommand;
 
+pub use self::context::default_context;
 use self::exit::{Ended, Problem};
 use self::output::Printer;
 

@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::cluster_status::age;
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line, printable};
 use super::supervised_command::{SupervisedCommandArgs, unless_interrupted};
@@ -49,7 +49,8 @@ pub struct LockArgs {
 
 impl LockArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let keyspace = self.data.keyspace().await?;
+        let intent = if self.show { Intent::Read } else { Intent::Change };
+        let keyspace = self.data.keyspace_to(intent).await?;
         let client = keyspace.client().clone();
         let name = self.text.encoding().decode(&self.name)?;
         let mut lock = keyspace.lock(name.clone());

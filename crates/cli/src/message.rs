@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::Problem;
 use super::output::{Format, Printer, inert_for_json, stdout_is_terminal};
 use super::text::{Encoding, TextArgs};
@@ -29,7 +29,11 @@ pub(super) struct StreamName {
 impl StreamName {
     /// The stream with the name as typed, unless only the decoded name exists.
     pub(super) async fn stream(&self) -> Result<Stream, Problem> {
-        let (first, second) = self.candidates().await?;
+        self.stream_to(Intent::Change).await
+    }
+
+    pub(super) async fn stream_to(&self, intent: Intent) -> Result<Stream, Problem> {
+        let (first, second) = self.candidates(intent).await?;
         Ok(match second {
             // A script that encodes its names may have permissions only for the decoded ones.
             Some(decoded) if exists(&first).await?.is_none() => decoded,
@@ -38,8 +42,11 @@ impl StreamName {
     }
 
     /// As [`Self::stream`]. If the user may not know which name exists, the decoded one is second.
-    pub(super) async fn candidates(&self) -> Result<(Stream, Option<Stream>), Problem> {
-        let keyspace = self.data.keyspace().await?;
+    pub(super) async fn candidates(
+        &self,
+        intent: Intent,
+    ) -> Result<(Stream, Option<Stream>), Problem> {
+        let keyspace = self.data.keyspace_to(intent).await?;
         let typed = keyspace.stream(Encoding::Plain.decode(&self.name)?);
         let Some(decoded) = self.decoded(&self.name) else { return Ok((typed, None)) };
         let decoded = keyspace.stream(decoded);

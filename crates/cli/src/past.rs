@@ -10,7 +10,7 @@ use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
 
-use crate::connect::DataArgs;
+use crate::connect::{DataArgs, Intent};
 use crate::exit::{Ended, Problem};
 use crate::expiry::show;
 use crate::message::rfc3339;
@@ -98,7 +98,8 @@ pub struct HistoryArgs {
 impl HistoryArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let encoding = self.text.encoding();
-        let (key, keyspace) = (encoding.decode(&self.key)?, self.data.keyspace().await?);
+        let (key, keyspace) =
+            (encoding.decode(&self.key)?, self.data.keyspace_to(Intent::Read).await?);
         let mut rows = LongTable::new(["time", "revision", "change", "value"]);
         let (mut left, mut before) = (self.limit.unwrap_or(u64::MAX), None);
         let mut last_damage = None;

@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::confirm::{confirm, has_terminal};
-use crate::connect::ConnectArgs;
+use crate::connect::{ConnectArgs, Intent};
 use crate::exit::Problem;
 use crate::expiry::show;
 use crate::message::rfc3339;
@@ -53,7 +53,8 @@ impl RewindArgs {
             Some(prefix) => Keys::prefix(self.text.encoding().decode(prefix)?),
             None => Keys::all(),
         };
-        let keyspace = self.connect.keyspace(&self.name).await?;
+        let intent = if self.dry_run { Intent::Read } else { Intent::Change };
+        let keyspace = self.connect.keyspace(&self.name, intent).await?;
         let saved = self.saved_time(&keyspace, &keys).await?;
         let forget = || saved.iter().for_each(|path| drop(fs::remove_file(path)));
         let begun = saved.as_deref().and_then(read_times);

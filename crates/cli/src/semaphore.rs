@@ -6,7 +6,7 @@ use atoll_client::TryAcquireResult;
 use atoll_text::quantity;
 use clap::Args;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
 use super::lock::show;
 use super::output::note;
@@ -47,7 +47,8 @@ pub struct SemaphoreArgs {
 
 impl SemaphoreArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let keyspace = self.data.keyspace().await?;
+        let intent = if self.show && self.limit.is_none() { Intent::Read } else { Intent::Change };
+        let keyspace = self.data.keyspace_to(intent).await?;
         let client = keyspace.client().clone();
         let name = self.text.encoding().decode(&self.name)?;
         let mut semaphore = keyspace.semaphore(name.clone());

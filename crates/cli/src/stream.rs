@@ -8,7 +8,7 @@ use atoll_client::{Code, Retention, Stream, StreamOptions, StreamStatus, StreamU
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
 use super::message::{Start, StreamName, count_limit, limit_or_none, millis, print, rfc3339};
@@ -198,7 +198,7 @@ impl StreamArgs {
             StreamCommand::Purge(args) => args.run().await?,
             StreamCommand::Info(at) => print_info(&at).await?,
             StreamCommand::List { data, text } => {
-                let names = data.keyspace().await?.streams().await?;
+                let names = data.keyspace_to(Intent::Read).await?.streams().await?;
                 print_lines(names.iter().map(|name| match data.format() {
                     Format::Table => text.encoding().show(name),
                     Format::Json => text.encoding().object(&[("stream", name)]).to_string(),
@@ -263,7 +263,7 @@ fn age_limit(text: &str) -> Result<u64, String> {
 
 impl ReadArgs {
     async fn run(self) -> Result<(), Problem> {
-        let mut read = self.at.stream().await?.read();
+        let mut read = self.at.stream_to(Intent::Read).await?.read();
         read = match self.from {
             Some(Start::Offset(offset)) => read.from(offset),
             Some(Start::Position(position)) => read.resume(position),
@@ -311,7 +311,7 @@ impl ReadArgs {
 }
 
 async fn print_info(at: &StreamName) -> Result<(), Problem> {
-    let stream = at.stream().await?;
+    let stream = at.stream_to(Intent::Read).await?;
     let ((total, partitions), controls) = (stream.counts().await?, stream.controls().await?);
     let (subjects, encoding) = (stream.subjects(), at.text.encoding());
     let dead_letters = count_dead_letters(&stream).await?;

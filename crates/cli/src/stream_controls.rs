@@ -12,6 +12,7 @@ use atoll_text::quantity;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
+use super::connect::Intent;
 use super::cron_notes::{dialect_note, weekday};
 use super::exit::Problem;
 use super::message::{StreamName, count_limit, header, rfc3339};
@@ -254,7 +255,7 @@ impl ScheduleName {
 
 impl SchedulesArgs {
     pub(super) async fn run(self) -> Result<(), Problem> {
-        let stream = self.at.stream().await?;
+        let stream = self.at.stream_to(Intent::Read).await?;
         let encoding = self.at.text.encoding();
         let mut after = encoding.decode(self.after.unwrap_or_default())?;
         let mut left = self.limit.unwrap_or(u64::MAX);

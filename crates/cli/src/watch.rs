@@ -10,7 +10,7 @@ use atoll_client::{
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, Intent};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, Printer, note};
@@ -67,7 +67,7 @@ impl WatchArgs {
             Some(key) => Keys::one(self.text.encoding().decode(key)?),
             None => self.range.keys(self.text)?,
         };
-        let mut watch = self.data.keyspace().await?.watch(keys).with_progress();
+        let mut watch = self.data.keyspace_to(Intent::Read).await?.watch(keys).with_progress();
         match &self.since {
             None => {}
             Some(Since::Revision(since)) => watch = watch.from(*since),
