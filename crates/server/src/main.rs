@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     allocator::set_purge_delay(if is_job { 0 } else { allocator::SHORT_DELAY_MS });
     let done = match cli {
         Cli::Serve(args) => serve::run(&args),
-        Cli::Dev(args) => dev::run(&args),
+        Cli::Dev(args) => dev::run(&args, atoll_cli::default_context()),
         Cli::Doctor(args) => return args.run(doctor::check_host),
         Cli::Client(command) => return atoll_cli::run(command, program),
     };

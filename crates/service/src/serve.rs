@@ -1,14 +1,16 @@
 //! `atoll serve`: runs one node until it receives a signal.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use atoll_client::link::is_unspecified;
 use atoll_runtime::config::{self, LogFormat, NodeConfig};
 use atoll_runtime::driver::NetworkThreads;
 use atoll_runtime::restart::{self, restart};
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::Tls;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::instance::{Instance, Listeners};
@@ -16,7 +18,10 @@ use crate::log_targets;
 use crate::open_files;
 use crate::systemd::Notifier;
 
-/// The flags of `atoll serve`: one per setting.
+/// The flag of the container image's default command.
+const OR_TRIAL: &str = "or-trial";
+
+/// The flags of `atoll serve`: one per setting, and `--or-trial`.
 #[derive(Clone, Debug)]
 pub struct ServeArgs {
     flags: ArgMatches,
@@ -24,11 +29,14 @@ pub struct ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
-        config::matches_of(command)
+        let help = "Without a configuration file, node_id, bootstrap, join and tls_dir, run one \
+                    node for trials in this folder. It serves all who reach it, without TLS";
+        let flag = Arg::new(OR_TRIAL).long(OR_TRIAL).value_name("DIR").help(help);
+        config::matches_of(command).arg(flag.value_parser(clap::value_parser!(PathBuf)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        config::matches_of(command)
+        Self::augment_args(command)
     }
 }
 
@@ -48,8 +56,20 @@ impl FromArgMatches for ServeArgs {
 /// # Errors
 /// If the settings are invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
-    let mut config = config::load(&args.flags, |name| std::env::var(name).ok())?;
+    let environment = |name: &str| std::env::var(name).ok();
+    let trial_folder = args.flags.get_one::<PathBuf>(OR_TRIAL);
+    let trial = trial_folder.and_then(|it| config::load_trial(&args.flags, environment, it));
+    let is_trial = trial.is_some();
+    let mut config = trial.unwrap_or_else(|| config::load(&args.flags, environment))?;
     start_logging(&config)?;
+    if is_trial {
+        tracing::warn!(
+            "this node has no settings, so it is for trials only: it has one copy of its data, and \
+             no TLS. In a container, publish its ports: 7400 for clients, 7402 for the console"
+        );
+    } else {
+        warn_of_unspecified_host(&config);
+    }
     restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);
     NetworkThreads::run(config.network_threads(), async {
@@ -84,6 +104,17 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         }
         Ok(ExitCode::SUCCESS)
     })?
+}
+
+fn warn_of_unspecified_host(config: &NodeConfig) {
+    let own = config.bootstrap.member(config.node_id);
+    let mut advertised = own.into_iter().flat_map(|it| [&it.client, &it.peer]);
+    if let Some(address) = advertised.find(|it| is_unspecified(it)) {
+        tracing::warn!(
+            "this node advertises {address}, at which other machines can't reach it: give its host \
+             in the setting bootstrap"
+        );
+    }
 }
 
 async fn start(mut config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {

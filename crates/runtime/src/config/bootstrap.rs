@@ -1,4 +1,4 @@
-//! The initial members of a cluster: `1=host:7400/7401/7402,2=...`.
+//! The initial members of a cluster: `1=host,2=...`, or with ports `1=host:7400/7401/7402,2=...`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,6 +8,9 @@ use atoll_client::{Bytes, NodeRecord};
 use atoll_cluster::catalog::Founding;
 
 use super::value;
+
+/// The ports for clients, peers and HTTP of an entry that names none.
+pub(super) const DEFAULT_PORTS: [u16; 3] = [7400, 7401, 7402];
 
 /// An initial member and its advertised addresses, each `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,6 +23,8 @@ pub struct Member {
     pub peer: String,
     /// Empty if the list has no HTTP port.
     pub http: String,
+    /// Whether its entry names only a host.
+    pub has_default_ports: bool,
 }
 
 /// The initial members, by ascending id.
@@ -89,6 +94,12 @@ impl FromStr for Bootstrap {
 fn member(entry: &str) -> Result<Member, String> {
     let (id, addresses) = entry.split_once('=').ok_or("missing '=' after the node id")?;
     let node = value::number(id.trim(), 1, u64::MAX).map_err(|why| format!("node id: {why}"))?;
+    let host = addresses.trim();
+    let is_name = !host.contains([':', '/']) && host.contains(|it: char| !it.is_ascii_digit());
+    if is_name || host.starts_with('[') && host.ends_with(']') {
+        let [client, peer, http] = DEFAULT_PORTS.map(|port| format!("{host}:{port}"));
+        return Ok(Member { node: NodeId(node), client, peer, http, has_default_ports: true });
+    }
     let mut parts = addresses.split('/');
     let client = value::address(parts.next().unwrap_or_default())?;
     let host = client.rsplit_once(':').expect("an address has a port").0.to_owned();
@@ -98,7 +109,7 @@ fn member(entry: &str) -> Result<Member, String> {
     if parts.next().is_some() {
         return Err("there are more than three ports".to_owned());
     }
-    Ok(Member { node: NodeId(node), client, peer, http })
+    Ok(Member { node: NodeId(node), client, peer, http, has_default_ports: false })
 }
 
 impl fmt::Display for Bootstrap {
@@ -122,7 +133,7 @@ mod tests {
     #[test]
     fn fuzz_bootstrap() {
         atoll_fuzz::check_text(
-            &["1=10.0.0.1:7400/7401,2=[::1]:7400/7401/7402"],
+            &["1=10.0.0.1:7400/7401,2=[::1]:7400/7401/7402,3=db3"],
             str::parse::<Bootstrap>,
         );
     }

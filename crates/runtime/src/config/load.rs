@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use atoll_transport::Tls;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use super::bootstrap::DEFAULT_PORTS;
 use super::deprecated::{self, REMOVED};
 use super::table::{Kind, NodeConfig, SETTINGS, SettingText};
 use super::{Bootstrap, Member};
@@ -97,14 +98,42 @@ pub fn load(
     flags: &ArgMatches,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<NodeConfig, ConfigError> {
-    let named = flags.get_one::<String>("config").cloned().or_else(|| environment("ATOLL_CONFIG"));
-    let file = match &named {
-        Some(path) => read_file(Path::new(path))?,
-        None if Path::new("atoll.toml").exists() => read_file(Path::new("atoll.toml"))?,
-        None => BTreeMap::new(),
+    let path = file_path(flags, &environment);
+    let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
+    gather(flags, environment, &file, &path.unwrap_or_default())
+}
+
+/// The settings of a single node in `folder` that serves other machines without TLS. `None` if the
+/// user has given a file, or a setting that only a real node needs: a mistake in such settings must
+/// not open a node to everybody.
+pub fn load_trial(
+    flags: &ArgMatches,
+    environment: impl Fn(&str) -> Option<String>,
+    folder: &Path,
+) -> Option<Result<NodeConfig, ConfigError>> {
+    let is_given = |name| flags.contains_id(name) || environment(&variable(name)).is_some();
+    let is_real = ["node_id", "bootstrap", "join", "tls_dir"].into_iter().any(is_given);
+    if is_real || file_path(flags, &environment).is_some() {
+        return None;
+    }
+    let settings = [
+        ("node_id", "1"),
+        ("listen", "0.0.0.0:7400"),
+        ("http_listen", "0.0.0.0:7402"),
+        ("insecure_listen", "true"),
+    ];
+    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    // The image's variable names the folder of a real node, which a trial must not open.
+    let environment = |name: &str| match name {
+        "ATOLL_DATA" => Some(folder.display().to_string()),
+        name => environment(name),
     };
-    let path = PathBuf::from(named.unwrap_or_else(|| "atoll.toml".to_owned()));
-    gather(flags, environment, &file, &path)
+    Some(gather(flags, environment, &settings.into(), Path::new("--or-trial")))
+}
+
+fn file_path(flags: &ArgMatches, environment: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let named = flags.get_one::<String>("config").cloned().or_else(|| environment("ATOLL_CONFIG"));
+    named.map(PathBuf::from).or_else(|| Some(PathBuf::from("atoll.toml")).filter(|it| it.exists()))
 }
 
 fn gather(
@@ -156,7 +185,29 @@ fn gather(
             allowed,
         })?;
     }
+    listen_on_default_ports(&mut config);
     check_combination(config)
+}
+
+/// A node whose entry in `bootstrap` has no ports listens on all addresses, unless it is told where.
+fn listen_on_default_ports(config: &mut NodeConfig) {
+    let own = config.bootstrap.member(config.node_id);
+    let Some(own) = own.filter(|it| it.has_default_ports && !is_loopback(&it.client)) else {
+        return;
+    };
+    let host = if own.client.starts_with('[') { "[::]" } else { "0.0.0.0" };
+    let listens = [
+        ("listen", &mut config.listen),
+        ("peer_listen", &mut config.peer_listen),
+        ("http_listen", &mut config.http_listen),
+    ];
+    for ((name, address), port) in listens.into_iter().zip(DEFAULT_PORTS) {
+        let text = config.texts.iter_mut().find(|it| it.name == name);
+        if let Some(text) = text.filter(|it| it.source == Source::Default.to_string()) {
+            *address = format!("{host}:{port}");
+            text.value.clone_from(address);
+        }
+    }
 }
 
 /// Settings are repeated in errors, in the log and in bundles.
@@ -228,6 +279,7 @@ fn check_combination(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> 
                 client: config.listen.clone(),
                 peer: config.peer_listen.clone(),
                 http: config.http_listen.clone(),
+                has_default_ports: false,
             }],
         };
     }

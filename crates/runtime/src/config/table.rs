@@ -276,9 +276,10 @@ pub(crate) const SETTINGS: &[Setting] = &[
     setting(
         "bootstrap",
         Some(""),
-        "ID=HOST:CLIENT_PORT/PEER_PORT[/HTTP_PORT], separated by commas",
+        "ID=HOST[:CLIENT_PORT/PEER_PORT[/HTTP_PORT]], separated by commas",
         "Initial cluster members and their advertised addresses; must be the same on every node. \
-         If empty, starts a single-node cluster.",
+         If empty, starts a single-node cluster. A host without ports has 7400, 7401 and 7402, and \
+         unless it is loopback, its node listens on them on all addresses by default.",
         |c, v| v.parse().map(|it| c.bootstrap = it),
     ),
     setting(

@@ -52,6 +52,38 @@ fn errors_name_setting_value_source_and_range() {
 }
 
 #[test]
+fn member_without_ports_listens_on_all_addresses() {
+    let load = |flags: &[&str]| load_with(&[&NEEDED[..], flags].concat(), &[]);
+    let listens = |flags: &[&str]| {
+        let config = load(&[flags, &["--insecure-listen"]].concat()).unwrap();
+        [config.listen, config.peer_listen, config.http_listen].join(" ")
+    };
+    let loopback = "127.0.0.1:7400 127.0.0.1:7401 127.0.0.1:7402";
+    assert_eq!(listens(&["--bootstrap=1=a,2=b"]), "0.0.0.0:7400 0.0.0.0:7401 0.0.0.0:7402");
+    let flags = ["--bootstrap=1=[fd00::1]", "--http-listen=:7402"];
+    assert_eq!(listens(&flags), "[::]:7400 [::]:7401 127.0.0.1:7402");
+    assert_eq!(listens(&["--bootstrap=1=a:7400/7401/7402,2=b"]), loopback);
+    assert_eq!(listens(&["--bootstrap=1=localhost"]), loopback);
+    assert!(load(&["--bootstrap=1=a"]).unwrap_err().contains("without encryption"));
+    // The cluster's id comes from this text.
+    assert_eq!("1=a".parse::<Bootstrap>().unwrap().to_string(), "1=a:7400/7401/7402");
+}
+
+#[test]
+fn trial_is_only_for_a_node_without_settings() {
+    let flags = matches_of(Command::new("serve")).get_matches_from(["serve"]);
+    let trial = |variable: &str| {
+        let environment = |name: &str| (name == variable).then(|| "1".to_owned());
+        load_trial(&flags, environment, Path::new("trial"))
+    };
+    let config = trial("ATOLL_DATA").unwrap().unwrap();
+    assert_eq!((config.data.as_path(), &*config.listen), (Path::new("trial"), "0.0.0.0:7400"));
+    for name in ["NODE_ID", "BOOTSTRAP", "JOIN", "TLS_DIR", "CONFIG"] {
+        assert!(trial(&format!("ATOLL_{name}")).is_none(), "{name}");
+    }
+}
+
+#[test]
 fn every_setting_rejects_invalid_values() {
     const NONSENSE: [&str; 6] =
         ["", "-1", "no such thing", "99999999999999999999", "1=1=1", "64 parsecs"];
@@ -140,7 +172,9 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
     assert_eq!(a.cluster_id("atoll"), b.cluster_id("atoll"));
     assert_ne!(a.cluster_id("atoll"), a.cluster_id("other"));
     assert_eq!(a.members[2].peer, "[::1]:2");
-    for bad in ["1", "1=a", "1=a:1", "0=a:1/2", "1=a:1/2,1=b:1/2", "1=a:1/x", "1=a:1/2/3/4"] {
+    for bad in
+        ["1", "1=", "1=7400", "1=a:1", "0=a:1/2", "1=a:1/2,1=b:1/2", "1=a:1/x", "1=a:1/2/3/4"]
+    {
         assert!(bad.parse::<Bootstrap>().is_err(), "{bad} was accepted");
     }
 }

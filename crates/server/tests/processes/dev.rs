@@ -1,11 +1,12 @@
 //! `atoll dev`: started, used, stopped, started again.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use atoll_client::{Client, KeyspaceSpec, Options};
 
-use crate::harness::{Ports, Process, Signal, eventually};
+use crate::harness::{Cluster, Ports, Process, Signal, command, eventually, not_checked};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -106,4 +107,83 @@ async fn signal_during_startup_stops_cleanly() {
     .await;
     process.send(Signal::Terminate);
     assert_eq!(process.exit_code(LONG).await, 0, "{}", process.said());
+}
+
+/// Runs a line in a shell that has `atoll` and the contexts of `folder`, and returns all its output.
+fn in_shell(folder: &Path, variables: &[(&str, &str)], line: &str) -> String {
+    let binaries = Path::new(env!("CARGO_BIN_EXE_atoll")).parent().expect("a folder");
+    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default());
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("exec 2>&1; {line}")]).current_dir(folder).stdin(Stdio::null());
+    shell.env_clear().env("PATH", path).env("ATOLL_CONTEXTS_FILE", folder.join("contexts.toml"));
+    let output = shell.envs(variables.iter().copied()).output().expect("the shell starts");
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+async fn cluster_of_the_current_context() -> Cluster {
+    let cluster = Cluster::start(1, &[]).await;
+    for line in
+        [&format!("context add prod --endpoints {}", cluster.endpoints()), "context use prod"]
+    {
+        assert!(
+            command(cluster.folder())
+                .args(line.split(' '))
+                .status()
+                .expect("the binary starts")
+                .success()
+        );
+    }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suggested_commands_never_reach_another_cluster() {
+    let prod = cluster_of_the_current_context().await;
+    let (folder, endpoints) = (prod.folder(), prod.endpoints());
+    let cases: [(&[_], _); 3] = [
+        (&[], "context prod"),
+        (&[("ATOLL_CONTEXT", "prod"), ("ATOLL_KEYSPACE", "orders")], "context prod"),
+        (&[("ATOLL_ENDPOINTS", endpoints.as_str())], "ATOLL_ENDPOINTS"),
+    ];
+    for (number, (variables, source)) in cases.into_iter().enumerate() {
+        let args = ["dev", "--port=0", "--nodes=1", &format!("--data=dev-{number}")];
+        let name = format!("dev-{number}");
+        let dev = Process::start_with(folder, &name, &args.map(str::to_owned), variables);
+        let said = eventually("the cluster is up", LONG, async || {
+            let said = dev.said();
+            if said.contains("Ctrl-C stops it") { Ok(said) } else { Err(said) }
+        })
+        .await;
+        assert!(
+            said.contains(&format!("warning: {source} sends commands to {endpoints}")),
+            "{said}"
+        );
+        let line_after = |label| said.split_once(label).unwrap().1.lines().next().unwrap();
+        in_shell(folder, variables, &format!("{} --timeout 60s", line_after("try:")));
+        let commands = "atoll get hello --timeout 60s; echo; atoll dev pause 1";
+        let output = in_shell(folder, variables, &format!("{}; {commands}", line_after("run:\n")));
+        assert_eq!(output, "world\nnode 1 is paused\n");
+    }
+    assert_eq!(prod.client(LONG).await.keyspace("default").get("hello").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_through_a_context_names_it_only_on_a_terminal() {
+    if !cfg!(target_os = "linux") || Command::new("script").arg("--version").output().is_err() {
+        return not_checked("a terminal needs script of util-linux");
+    }
+    let prod = cluster_of_the_current_context().await;
+    let notes_of = |line: &str| in_shell(prod.folder(), &[], line).matches("context prod").count();
+    let on_terminal = |args: &str| format!("script -qec 'atoll {args} --timeout 60s' /dev/null");
+    for change in
+        ["put a b", "stream create s", "keyspace create k", "keyspace history k --keep 1h"]
+    {
+        assert_eq!(notes_of(&on_terminal(change)), 1, "{change}");
+    }
+    let other_way = format!("put a b --endpoints {}", prod.endpoints());
+    for args in ["get a", "scan", "stream info s", "keyspace history k", "lease list", &other_way] {
+        assert_eq!(notes_of(&on_terminal(args)), 0, "{args}");
+    }
+    assert_eq!(notes_of("atoll put a b --timeout 60s"), 0);
 }

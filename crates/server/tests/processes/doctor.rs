@@ -6,7 +6,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::{Cluster, Ports, Process, done, eventually};
 
 /// Waits for a report with all these texts, and checks that its exit code matches its levels.
 pub(crate) async fn expect(cluster: &Cluster, flags: &[&str], texts: &[&str]) {
@@ -57,4 +57,18 @@ async fn new_data_folder_is_private_and_an_open_one_is_a_warning() {
     let settings = format!("node_id = 1\ndata = '{}'", data.display());
     std::fs::write(cluster.folder().join("node.toml"), settings).unwrap();
     expect(&cluster, &["--config=node.toml", "--offline"], &["warn  permissions", "755"]).await;
+}
+
+/// As in a container: the client knows the node by another port than the one that it advertises.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_node_that_advertises_no_host_warns_and_is_reached() {
+    let cluster = Cluster::prepare(1, &[]);
+    let mut ports = Ports::new();
+    let mut args = cluster.args(1);
+    args.retain(|flag| !flag.starts_with("--bootstrap"));
+    args.push(format!("--bootstrap=1=0.0.0.0:{}/{}", ports.reserve(), ports.reserve()));
+    let node = Process::start(cluster.folder(), "node", &args);
+    done(&cluster, &["put", "hello", "world", "--timeout=60"]).await;
+    assert!(node.said().contains("this node advertises 0.0.0.0:"), "{}", node.said());
+    expect(&cluster, &[], &["ok    versions"]).await;
 }

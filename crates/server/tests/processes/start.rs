@@ -73,7 +73,7 @@ const INVALID_CONFIGS: &[InvalidConfig] = &[
         words: &["bootstrap", "node 1", "peer port 0"],
         ..NONE
     },
-    InvalidConfig { args: &["--bootstrap=1=h"], words: &["bootstrap", "1=h", "port"], ..NONE },
+    InvalidConfig { args: &["--bootstrap=1=h:1"], words: &["bootstrap", "1=h:1", "port"], ..NONE },
     InvalidConfig {
         args: &["--bootstrap=1=a:1/2,1=b:1/2"],
         words: &["bootstrap", "twice"],

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 
 use super::topology::parse_region;
 
+/// The console of a cluster with the default ports.
+pub(super) const CONSOLE: &str = "127.0.0.1:7409";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
@@ -56,12 +58,7 @@ pub(super) struct Part {
 #[derive(Args, Clone, Debug)]
 struct Console {
     /// Address of the console that `atoll dev` printed
-    #[arg(
-        long,
-        env = "ATOLL_DEV_CONSOLE",
-        default_value = "127.0.0.1:7409",
-        value_name = "IP:PORT"
-    )]
+    #[arg(long, env = "ATOLL_DEV_CONSOLE", default_value = CONSOLE, value_name = "IP:PORT")]
     console: SocketAddr,
 }
 

@@ -4,6 +4,7 @@ mod console;
 mod control;
 mod dialer;
 mod proxy;
+mod suggestion;
 mod supervisor;
 mod topology;
 
@@ -95,11 +96,12 @@ impl DevArgs {
     }
 }
 
-/// Runs the cluster until Ctrl-C or SIGTERM.
+/// Runs the cluster until Ctrl-C or SIGTERM. `context` has the name and the endpoints of the
+/// context that client commands use without flags.
 ///
 /// # Errors
 /// When a node can't start.
-pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &DevArgs, context: Option<(String, Vec<String>)>) -> anyhow::Result<ExitCode> {
     if let Some(control) = &args.control {
         return control.run();
     }
@@ -132,6 +134,9 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
                 let (stop_console, stopped) = watch::channel(false);
                 let console = start_console(args, &nodes, stopped).await;
                 print_addresses(&nodes, console, folder, temporary.is_some());
+                let clients: Vec<_> = nodes.addresses().map(|(_, at)| at.client).collect();
+                suggestion::print(&clients, console, context);
+                show!("Ctrl-C stops it");
                 let failure = tokio::select! {
                     _ = signals.first() => None,
                     why = nodes.failure() => Some(why),
@@ -262,6 +267,7 @@ async fn start_all(
             client: listeners.client.local_addr()?.to_string(),
             peer: listeners.peer.local_addr()?.to_string(),
             http: listeners.http.local_addr()?.to_string(),
+            has_default_ports: false,
         });
         bound.push((config, listeners));
     }
@@ -370,13 +376,4 @@ fn print_addresses(
     }
     let fate = if is_temporary { " (deleted on exit; --data DIR keeps it)" } else { "" };
     show!("data: {}{fate}", folder.display());
-    if let Some((_, first)) = nodes.addresses().next() {
-        let endpoint = match first.client {
-            at if at.port() == 7400 => String::new(),
-            at => format!(" --endpoints {at}"),
-        };
-        show!("try:  atoll put{endpoint} hello world");
-        show!("      atoll get{endpoint} hello");
-    }
-    show!("Ctrl-C stops it");
 }
