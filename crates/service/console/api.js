@@ -19,8 +19,8 @@ export async function request(path, body, signal) {
   return (await send(path, body, signal)).json();
 }
 
-// Yields each line of a streamed response.
-export async function* stream(path, body, signal) {
+// Yields the lines of a streamed response. With `from` -1, only the last of those that have arrived.
+export async function* stream(path, body, signal, from = 0) {
   const response = await send(path, body, signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let partial = ''; ;) {
@@ -28,7 +28,7 @@ export async function* stream(path, body, signal) {
     if (done) return;
     const lines = (partial + value).split('\n');
     partial = lines.pop();
-    for (const line of lines.map((text) => JSON.parse(text))) {
+    for (const line of lines.slice(from).map((text) => JSON.parse(text))) {
       if (line.code) throw failure(line);
       yield line;
     }

@@ -125,8 +125,7 @@ function showButtons(id, parts, state = '') {
   parts.shown = state;
   parts.buttons.replaceChildren(...(ACTIONS[state] ?? []).map((action) => {
     const button = element('button', action[0].toUpperCase() + action.slice(1));
-    button.type = 'button';
-    button.setAttribute('aria-label', `${action} node ${id}`);
+    button.ariaLabel = `${action} node ${id}`;
     button.addEventListener('click', () => act(id, action));
     return button;
   }));
@@ -170,16 +169,10 @@ function rateOf(shard, leader) {
   const now = performance.now();
   const before = revisions.get(shard);
   if (!leader) return 0;
-  if (!before) {
-    revisions.set(shard, { revision: leader.revision, at: now, rate: 0 });
-    return 0;
-  }
-  if (now - before.at >= 900) {
-    const rate = Math.max(0, leader.revision - before.revision) / (now - before.at) * 1000;
-    revisions.set(shard, { revision: leader.revision, at: now, rate });
-    return rate;
-  }
-  return before.rate;
+  if (before && now - before.at < 900) return before.rate;
+  const rate = before ? Math.max(0, leader.revision - before.revision) / (now - before.at) * 1000 : 0;
+  revisions.set(shard, { revision: leader.revision, at: now, rate });
+  return rate;
 }
 
 // Joins each shard with what the nodes say about it, and notes the changes of leaders.

@@ -25,7 +25,8 @@ function openTab() {
   tabRequests.abort();
   tabRequests = new AbortController();
   const [name, query] = location.hash.slice(1).split('?');
-  const selection = { keyspace: sessionStorage.keyspace ?? 'default', prefix: '', ...Object.fromEntries(new URLSearchParams(query)) };
+  const selection = { keyspace: sessionStorage.keyspace ?? 'default', ...Object.fromEntries(new URLSearchParams(query)) };
+  selection.prefix ??= sessionStorage[`in ${selection.keyspace}`] ?? '';
   tab = Object.hasOwn(TABS, name) ? name : 'cluster';
   for (const link of document.querySelectorAll('nav a')) {
     const [target] = link.hash.slice(1).split('?');
@@ -76,7 +77,7 @@ function connect() {
   connection = new AbortController();
   const { signal } = connection;
   repeat(signal, async () => {
-    for await (const sample of stream('cluster', undefined, signal)) {
+    for await (const sample of stream('cluster', undefined, signal, -1)) {
       awaitSample();
       setText('connection', sample.error ?? 'live');
       byId('cluster-tab').classList.toggle('outdated', Boolean(sample.error));
@@ -149,10 +150,12 @@ async function logIn(event) {
   }
 }
 
-// Chooses the keyspace that tabs open at first, for a user who may not read `default`.
+// Chooses the keyspace and prefix that tabs open at first, so that the user may read them.
 async function chooseKeyspace() {
-  const names = await request('readable').catch(() => []);
-  const first = names.sort().find((name) => name !== 'system' && !name.startsWith('atoll.'));
+  const prefixes = await request('readable').catch(() => ({}));
+  const names = Object.keys(prefixes).sort();
+  for (const name of names) sessionStorage[`in ${name}`] = prefixes[name];
+  const first = names.find((name) => name !== 'system' && !name.startsWith('atoll.'));
   if (first && !names.includes('default')) sessionStorage.keyspace = first;
 }
 

@@ -195,7 +195,7 @@ async fn live_views_are_limited_and_released() {
     let dev = DevCluster::start(1).await;
     let console = &dev.console;
     let mut views = Vec::new();
-    for _ in 0..64 {
+    for _ in 0..128 {
         let mut view = TcpStream::connect(console).await.unwrap();
         let request = format!("GET /api/cluster HTTP/1.1\r\nhost: {console}\r\n{OWN}\r\n");
         view.write_all(request.as_bytes()).await.unwrap();
@@ -203,7 +203,7 @@ async fn live_views_are_limited_and_released() {
         views.push(view);
     }
     let (status, body) = post(console, "watch", json!({}));
-    assert_eq!((status, &body["message"]), (503, &json!("too many live views, limit 64")));
+    assert_eq!((status, &body["message"]), (503, &json!("too many live views, limit 128")));
     drop(views);
     dev.run("put key changed");
     let head = format!("POST /api/watch HTTP/1.1\r\nhost: {console}\r\n{OWN}");
@@ -211,6 +211,38 @@ async fn live_views_are_limited_and_released() {
         let lines =
             ask(console, &head, r#"{"keyspace":"default","position":"2:1"}"#, "changed").await;
         if lines.contains("changed") { Ok(()) } else { Err(lines) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflicts_and_a_cut_off_primary_are_shown_as_such() {
+    let dev = DevCluster::start(3).await;
+    let client = dev.client().await;
+    dev.run("keyspace create carts --protocol leaderless --shards 1");
+    client.newest_catalog().await.unwrap();
+    for value in ["apple", "pear"] {
+        // A write without a context replaces nothing.
+        let carts = client.keyspace("carts").copies(atoll_client::Copies::All);
+        carts.put_after(&Default::default(), "ann", value).await.unwrap();
+    }
+    let carts = json!({ "keyspace": "carts" });
+    let (_, keys) = http_json(&dev.console, "POST /api/keys", OWN, &carts).unwrap();
+    let mut lines: Vec<_> = keys["rows"][0]["value"].as_str().expect("a row").lines().collect();
+    lines.sort_unstable();
+    assert_eq!(lines, ["2 concurrent values:", "apple", "pear"]);
+
+    dev.run("keyspace create orders --protocol primary-backup --replicas 2 --shards 1");
+    dev.run("put -k orders 17 paid --timeout 60s");
+    let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
+    let primary = crate::harness::leader(&client, shard).await;
+    act(&dev.console, primary as u64, "isolate").await;
+    eventually("the primary knows that it is none", LONG, async || {
+        let sample = sample(&dev.console).await;
+        let replicas = sample["cluster"]["nodes"][primary - 1]["replicas"].as_array();
+        let replica = replicas.into_iter().flatten().find(|it| it["shard"] == shard.0);
+        let is_shown = replica.is_some_and(|it| it["state"] == "without a primary");
+        is_shown.then_some(()).ok_or_else(|| format!("{replica:?}"))
     })
     .await;
 }

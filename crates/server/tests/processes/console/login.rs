@@ -52,7 +52,10 @@ async fn every_route_checks_permissions() {
     let statuses = |request| ["", &app, &root].map(|t| send(console, t, request, &Value::Null).0);
     assert_eq!(statuses("GET /api/cluster"), [401, 200, 200]);
     assert_eq!(statuses("GET /api/readable"), [401, 200, 200]);
-    assert_eq!(send(console, &app, "GET /api/readable", &Value::Null).1, json!(["default"]));
+    assert_eq!(
+        send(console, &app, "GET /api/readable", &Value::Null).1,
+        json!({ "default": "app/" })
+    );
     assert_eq!(statuses("GET /api/jobs"), [401, 403, 200]);
     assert_eq!(http_get(console, "/caught-up").unwrap().0, 200);
 }
@@ -82,7 +85,8 @@ async fn page_logs_in_and_loses_a_revoked_watch() {
     assert_eq!(page.script("return sessionStorage.length + document.cookie.length"), 0);
 
     root.create_keyspace(&KeyspaceSpec::new("orders")).await.unwrap();
-    let (start, end) = ("".into(), KeyEnd::ToEnd);
+    // The tab opens at the prefix that the user may read.
+    let (start, end) = ("1".into(), KeyEnd::Until("2".into()));
     grant_guest(&root, Permission { keyspace: "orders".into(), start, end, action: Action::Read })
         .await;
     root.keyspace("orders").put_with_ttl("17", "paid", Duration::from_secs(86_000)).await.unwrap();

@@ -4,8 +4,8 @@
 use std::time::SystemTime;
 
 use atoll_client::{
-    EtcdLocks, Failure, GetResponse, KeyVersion, Keys, Keyspace, LeaseOwner, ListedLock, PutOp,
-    ReadOptions, Revision, Scan, Stream, TxnResponse, TxnStep, WatchBuilder, when,
+    EtcdLocks, Failure, GetResponse, KeyVersion, Keys, Keyspace, LeaseOwner, ListedLock, Protocol,
+    PutOp, ReadOptions, Revision, Scan, Stream, TxnResponse, TxnStep, WatchBuilder, when,
 };
 use bytes::Bytes;
 
@@ -36,6 +36,14 @@ impl CheckedRange {
 
     pub(super) fn scan(&self) -> Scan {
         self.keyspace.scan(self.keys.clone())
+    }
+
+    /// Returns the concurrent values of a key of the range; none unless the keyspace is leaderless.
+    pub(super) async fn concurrent_values(&self, key: &Bytes) -> Result<Vec<Bytes>, Failure> {
+        if !self.contains(key) || self.keyspace.protocol().await? != Protocol::Leaderless {
+            return Ok(Vec::new());
+        }
+        Ok(self.keyspace.versions(key.clone()).await?.values)
     }
 
     pub(super) fn watch(&self) -> WatchBuilder {

@@ -80,9 +80,16 @@ pub(super) async fn list(
             return Ok(Json(json!({ "rows": rows, "next": escape(&kv.key) })));
         }
         bytes += kv.value.len();
+        let value = match &range.concurrent_values(&kv.key).await?[..] {
+            [] | [_] => preview(&kv.value),
+            values => {
+                let previews: Vec<_> = values.iter().map(|it| preview(it)).collect();
+                format!("{} concurrent values:\n{}", values.len(), previews.join("\n"))
+            }
+        };
         rows.push(json!({
             "key": escape(&kv.key),
-            "value": preview(&kv.value),
+            "value": value,
             "bytes": kv.value.len(),
             "mod_revision": kv.mod_revision.to_string(),
         }));

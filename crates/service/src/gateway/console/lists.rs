@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use atoll_api::KeyRange;
 use atoll_client::json::{consumer_control_json, schedule_json};
-use atoll_client::{Code, ConsumerInfo, ScheduleStatus, StreamControls, StreamStatus};
+use atoll_client::{Code, ConsumerInfo, Keys, ScheduleStatus, StreamControls, StreamStatus};
 use axum::extract::State;
 use axum::response::Json;
 use serde_json::{Value, json};
@@ -17,10 +18,15 @@ use super::{ConsoleUser, Live};
 /// The schedules of a stream that the list shows.
 const SCHEDULES_MAX: usize = 20;
 
-/// Names the keyspaces in which the caller may read some key.
+/// Names the keyspaces in which the caller may read some key, each with the first prefix that it
+/// may list, or else an empty one.
 pub(super) async fn readable(caller: ConsoleUser) -> Result<Json<Value>, ApiError> {
     let readable = caller.readable().await?;
-    Ok(Json(readable.into_iter().map(|(name, _)| name).collect()))
+    let with_prefix = |(name, ranges): (String, Vec<KeyRange>)| {
+        let is_prefix = |it: &&KeyRange| Keys::prefix(it.start.clone()).end() == it.end.as_ref();
+        (name, ranges.iter().find(is_prefix).map(|it| escape(&it.start)).unwrap_or_default())
+    };
+    Ok(Json(readable.into_iter().map(with_prefix).collect()))
 }
 
 pub(super) async fn streams(

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use atoll_base::ShardId;
 use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
-use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement};
+use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement, Protocol};
 use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
 use atoll_gateway::deadline::stopped;
@@ -157,6 +158,7 @@ impl Live {
         add_usage(&mut cluster, &usage);
         let (catalog, keyspaces) = (self.client.catalog(), self.client.known_keyspaces());
         add_regions(&mut cluster, &catalog);
+        rename_candidates(&mut cluster, &catalog);
         let keyspaces = keyspaces.iter().map(|it| Item {
             keyspace: Some(it.keyspace.name.clone()),
             json: keyspace_json(it, &usage, &catalog).to_string(),
@@ -205,6 +207,18 @@ impl FromRequestParts<Arc<Live>> for ConsoleUser {
         }
         let unchecked = || ApiError::new(Code::Internal, "the console has no access check");
         Self::anonymous(parts.extensions.remove().ok_or_else(unchecked)?).await
+    }
+}
+
+/// Primary-backup has no elections. Its "candidate" waits for the catalog to name a primary.
+fn rename_candidates(cluster: &mut Value, catalog: &Catalog) {
+    let nodes = cluster["nodes"].as_array_mut().into_iter().flatten();
+    for replica in nodes.filter_map(|node| node["replicas"].as_array_mut()).flatten() {
+        let shard = replica["shard"].as_u64().and_then(|id| catalog.shard(ShardId(id)));
+        let protocol = shard.map(|it| it.record.descriptor.protocol);
+        if protocol == Some(Protocol::PrimaryBackup) && replica["state"] == "candidate" {
+            replica["state"] = json!("without a primary");
+        }
     }
 }
 
