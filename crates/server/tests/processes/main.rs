@@ -71,6 +71,7 @@ mod passing_conditions;
 mod past;
 mod placement;
 mod primary_backup;
+mod production_manual;
 mod pull_consumers;
 mod queued_jobs;
 mod quiet;
