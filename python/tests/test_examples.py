@@ -22,8 +22,8 @@ import atoll
 
 DOCS = Path(__file__).parents[2] / "docs"
 INDEX = (DOCS / "README.md").read_text(encoding="utf-8").partition("\n## Internals")[0]
-# crates/server/tests/processes/tours.rs runs this page, and the guided tours.
-PAGES = sorted(set(re.findall(r"\]\(([^)#]+\.md)", INDEX)) - {"grpc.md"})
+# The tests with real processes run the first two of these pages, and those of the TypeScript package the tutorial.
+PAGES = sorted(set(re.findall(r"\]\(([^)#]+\.md)", INDEX)) - {"grpc.md", "production.md", "tutorial.md"})
 
 BLOCK = re.compile(r"^( *<!-- not run: [^\n]+ -->\n)? *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 STEP = re.compile(r"^\$ (.*\n(?:> .*\n)*)((?:(?!\$ ).*\n)*)", re.MULTILINE)
@@ -31,7 +31,7 @@ LINE = re.compile(r"(?:.*\\\n)*.+\n")
 START = re.compile(r"atoll dev((?: --[\w-]+ [^\s&#]+)*)(?: &)?(?: +#.*)?\n")
 # The test of the Rust client's page compares its blocks with an example that runs. The tests of the TypeScript
 # package run the blocks of its page.
-OTHER_LANGUAGES = {"text", "json", "yaml", "rust", "ts"}
+OTHER_LANGUAGES = {"text", "json", "yaml", "rust", "ts", "js"}
 ANY_OUTPUT = "...\n"
 END = "end of command: "
 
@@ -221,13 +221,6 @@ def test_examples_of_the_page_run(page, tmp_path, request):
         require(program)
     if steps:
         run_steps(steps, tmp_path, request.getfixturevalue("s3") if "s3://" in code else {})
-
-
-def test_example_of_the_readme_prints_its_comment(tmp_path):
-    steps = steps_of((DOCS.parent / "README.md").read_text(encoding="utf-8"))
-    [program] = [code for kind, code, _ in steps if kind == "python"]
-    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
-    assert output == program.rsplit("# ", 1)[1]
 
 
 def test_output_matches_except_for_wildcards():

@@ -58,6 +58,11 @@ export class Cluster implements AsyncDisposable {
     return { cluster, db };
   }
 
+  /** The variables that lead all commands and clients to this cluster. */
+  get variables(): Record<string, string> {
+    return { ATOLL_ENDPOINTS: this.endpoints.join(), ATOLL_DEV_CONSOLE: this.#console };
+  }
+
   connect(options: ConnectOptions = {}): Promise<Client> {
     return connect({ endpoints: this.endpoints, timeoutMs: PATIENCE_MS, ...options });
   }

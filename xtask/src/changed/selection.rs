@@ -30,6 +30,7 @@ const RULES: &[(&[&str], &[Step])] = &[
     (&["python/", "examples/", "crates/client", "crates/cli/", "docs/", "README.md"], PYTHON),
     (&["typescript/", "scenarios/programs/"], &[BUILD_TYPESCRIPT, TYPESCRIPT_LINTS]),
     (&["typescript/", "crates/wire/", "crates/gateway-atoll/", "docs/typescript.md"], TYPESCRIPT),
+    (&["docs/tutorial.md", "README.md"], TYPESCRIPT),
     (&["scenarios/", "python/", "typescript/", "crates/client"], LIBRARIES),
     (&["packaging/"], &[BUILD_LONG_TESTS, BUILD_WHEEL, PACKAGES]),
     (&["crates/client", "Cargo.lock"], &[MINIMAL_CLIENT]),
