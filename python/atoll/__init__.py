@@ -1,8 +1,10 @@
 """The client of Atoll. This is its blocking form; `atoll.aio` has the same classes for asyncio.
 
-db = atoll.connect("127.0.0.1:7400")
-orders = db.keyspace("default")
-orders.put("order/17", "paid", ttl=60)
+For example:
+
+    db = atoll.connect("127.0.0.1:7400")
+    orders = db.keyspace("default")
+    orders.put("order/17", "paid", ttl=60)
 """
 
 from . import aio
