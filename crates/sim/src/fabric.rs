@@ -106,6 +106,10 @@ pub(crate) struct Fabric {
     pub(crate) trace: Trace,
     /// Only in a run that is drawn.
     pub(crate) timeline: Option<Box<Timeline>>,
+    /// Only in a scene: the packets that it has yet to show.
+    pub(crate) sent: Option<Vec<(Delivery, Packet)>>,
+    /// Only in a scene: whether a message to this node is lost.
+    pub(crate) loses: Option<fn(NodeId, &PeerMessage) -> bool>,
     pub(crate) traffic: Traffic,
     /// The bytes of snapshot chunks on links whose bandwidth is limited.
     pub(crate) chunk_bytes: u64,
@@ -123,6 +127,8 @@ impl Fabric {
             network,
             trace,
             timeline: None,
+            sent: None,
+            loses: None,
             traffic: Traffic::default(),
             chunk_bytes: 0,
             limited_bytes: 0,
@@ -137,8 +143,12 @@ impl Fabric {
     }
 
     /// Sends between nodes.
-    pub(crate) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+    pub(crate) fn send(&mut self, from: NodeId, to: NodeId, mut packet: Packet) {
         let now = self.now();
+        if let (Some(loses), Packet::Peer(messages)) = (self.loses, &mut packet) {
+            let lost = messages.extract_if(.., |it| loses(to, it)).collect();
+            self.draw(Place::Node(from), Place::Node(to), None, &Packet::Peer(lost));
+        }
         self.trace.fold(&[1, now.0, from.0, to.0, packet.weight()]);
         match &packet {
             Packet::Peer(messages) => self.traffic.count_frame(messages),
@@ -213,10 +223,14 @@ impl Fabric {
         }
     }
 
-    /// Adds a packet to the timeline, if the run has one.
+    /// Adds a packet to the timeline or the scene, if the run has one.
     fn draw(&mut self, from: Place, to: Place, arrives: Option<Time>, packet: &Packet) {
+        let delivery = || Delivery { from, to, arrives, is_cut: self.network.is_cut(from, to) };
+        if let Some(sent) = &mut self.sent {
+            sent.push((delivery(), packet.clone()));
+        }
         let Some(timeline) = &mut self.timeline else { return };
-        let delivery = Delivery { from, to, arrives, is_cut: self.network.is_cut(from, to) };
+        let delivery = delivery();
         match packet {
             Packet::Peer(all) => all.iter().for_each(|it| timeline.on_peer_message(delivery, it)),
             Packet::Request { request, .. } => timeline.on_request(delivery, request),

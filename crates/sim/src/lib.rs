@@ -11,6 +11,7 @@
 //! node returns under writes.
 //!
 //! [`draw`] shows a run as a timeline in HTML, and [`raft_steps`] runs one Raft group step by step.
+//! With the feature `injected-bugs`, `scenes` has the small examples that the site draws.
 //!
 //! # What is checked
 //!
@@ -45,6 +46,8 @@ pub mod queue;
 mod regions;
 pub mod run;
 pub mod scale;
+#[cfg(feature = "injected-bugs")]
+pub mod scenes;
 pub mod script;
 pub mod shape;
 mod shell;

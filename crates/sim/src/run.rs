@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn page_of_a_wrong_history_points_at_the_call() {
+    fn page_of_a_wrong_history_points_at_the_call_that_a_node_served() {
         let options = scripted("at 300ms isolate leader of shard 2 for 1s");
         let options = Options { shell_bug: Some(ShellBug::StaleReads), ..options };
         let mut outcomes = (1..40).map(|seed| run(&Options { seed, ..options.clone() }));
@@ -234,9 +234,28 @@ mod tests {
         let outcome = outcomes.find(names_call).expect("a checker of histories finds the bug");
         let (page, again) = draw(&options, &outcome, "atoll sim");
         assert_eq!((again.trace, &again.violation), (outcome.trace, &outcome.violation));
-        let (_, rest) = page.split_once("\"call\":").unwrap();
-        let at = format!("[{},", rest.split_once(',').unwrap().0);
-        let mut requests = page.lines().filter(|line| line.contains(r#","client "#));
-        assert!(requests.any(|line| line.starts_with(&at)), "no call at {at}: {outcome}");
+        let (_, rest) = page.split_once(r#""served":""#).expect("a node has served the call");
+        let call = format!(r#""Client","{}"#, rest.split_once('"').unwrap().0);
+        let messages: Vec<_> = page.lines().filter(|line| line.contains(&call)).collect();
+        let [request, response] = messages[..] else { panic!("{outcome}: {messages:?}") };
+        assert!(request.contains(r#"","node "#) && response.contains(r#"","client "#));
+        // The response has arrived at the time that the page marks.
+        let (_, rest) = page.split_once(r#""call":"#).unwrap();
+        let arrival = format!(r#"",{},"Client""#, rest.split_once(',').unwrap().0);
+        assert!(response.contains(&arrival), "{response} is not at {arrival}");
+    }
+
+    #[test]
+    fn calls_of_clients_are_drawn_as_words() {
+        for seed in 1..4 {
+            let options = Options { steps_max: 6_000, ..Options::new(seed) };
+            let (page, _) = draw(&options, &run(&options), "atoll sim");
+            let calls = page.lines().filter_map(|line| line.split_once(r#""Client","call "#));
+            let texts: Vec<_> = calls.map(|(_, text)| text.split("\"]").next().unwrap()).collect();
+            assert!(!texts.is_empty(), "seed {seed}");
+            for text in texts {
+                assert!(!text.contains(" { ") && !text.contains("Some("), "{text}");
+            }
+        }
     }
 }

@@ -30,7 +30,7 @@ impl Bank {
         }
         let sum: u64 = scan.iter().map(|(_, balance)| balance).sum();
         let balances: Vec<u64> = scan.iter().map(|(_, balance)| *balance).collect();
-        let what = || format!("a scan sums to {sum}, not {}: {balances:?}", self.total);
+        let what = || format!("the accounts sum to {sum}, not {}; {balances:?}", self.total);
         require(sum == self.total, "scan consistency", what)
     }
 }

@@ -103,7 +103,10 @@ impl Floors {
         }
         let has = Copies::of(new, |_| true);
         if has.each(floor, Ord::max) != has {
-            return Err(format!("CATALOG-5: keys of shard {id} have {has:?}, and had {floor:?}"));
+            return Err(format!(
+                "CATALOG-5: keys have {} copies, and had {}; shard {id} has {has:?} after {floor:?}",
+                has.voters, floor.voters
+            ));
         }
         Ok(floor)
     }

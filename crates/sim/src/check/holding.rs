@@ -129,7 +129,8 @@ fn check_holds(holds: &[Hold]) -> Result<(), Violation> {
 fn check_writes(writes: &[GuardedWrite], holds: &[Hold]) -> Result<(), Violation> {
     for pair in writes.windows(2) {
         if pair[1].token < pair[0].token {
-            let what = format!("{:?} was done after {:?}", pair[1], pair[0]);
+            let (old, new) = (pair[1].token, pair[0].token);
+            let what = format!("a write with token {old} followed one with token {new}; {pair:?}");
             return wrong("fencing", what);
         }
     }

@@ -40,7 +40,11 @@ pub fn check(
     let maps: Vec<u32> = (0..after.record.maps).collect();
     let expected = maps.repeat(after.record.reduces().max(1) as usize);
     if output.is_some_and(|output| !output.iter().map(|it| &it.map).eq(&expected)) {
-        return violation(format!("JOB-3: the output is {output:?}, not {expected:?}"));
+        let (has, needs) = (output.map_or(0, <[_]>::len), expected.len());
+        return violation(format!(
+            "JOB-3: the map outputs in the result are wrong: it has {has}, and needs {needs}; \
+             {output:?}, not {expected:?}"
+        ));
     }
     // Pairs of two attempts may be in different parts, so that some are lost and others doubled.
     let is_current = |it: &&MapOutput| {

@@ -41,7 +41,7 @@ pub fn check(operations: &[Operation], steps_max: u64) -> LinearReport {
             Verdict::Undecided => report.undecided += 1,
             Verdict::Stuck { placed, at } => {
                 let what = format!(
-                    "shard {shard} key {}: no order explains {} operations; {placed} fit, then: {}",
+                    "shard {shard} key {}: no order explains the responses to {} calls; {placed} fit, then: {}",
                     key.0,
                     ops.len(),
                     ops[at]

@@ -79,16 +79,24 @@ impl Violation {
         Self { checker, what: what.into() }
     }
 
-    /// The stamp of the offending call, for the checkers that name one. They run long after it.
+    /// The stamp of the offending call's response, for the checkers that name a call. They run long
+    /// after it. A call that got no response has the stamp of its beginning.
     pub(crate) fn call(&self) -> Option<Stamp> {
-        let before = match self.checker {
-            "linearizability" | "revision order" | "no lies" => " at ",
-            "durability" if self.what.starts_with("lost: ") => " at ",
-            "lists" => "called: ",
-            _ => return None,
+        let stamp = |text: &str, after: &str| {
+            let (_, rest) = text.split_once(after)?;
+            rest.split([' ', ',', ';']).next()?.parse().ok()
         };
-        let (_, rest) = self.what.split_once(before)?;
-        rest.split([' ', ',']).next()?.parse().ok()
+        let of_operation = || {
+            let (call, end) = self.what.split_once(" -> ")?;
+            stamp(end, " at ").or_else(|| stamp(call, " at "))
+        };
+        match self.checker {
+            "linearizability" | "no lies" => of_operation(),
+            "durability" if self.what.starts_with("lost: ") => of_operation(),
+            "revision order" => stamp(&self.what, "answered at "),
+            "lists" => stamp(&self.what, "answered: ").or_else(|| stamp(&self.what, "called: ")),
+            _ => None,
+        }
     }
 }
 

@@ -56,8 +56,9 @@ fn check_unique(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<(),
         }
         if let Some(other) = changes.insert(observation.revision, observation.called) {
             let what = format!(
-                "shard {shard}: the changes called at {other} and {} share revision {}",
-                observation.called, observation.revision
+                "shard {shard}: the changes called at {other} and {} share revision {}; the second \
+                 was answered at {}",
+                observation.called, observation.revision, observation.answered
             );
             return Err(Violation::new("revision order", what));
         }
@@ -84,9 +85,9 @@ fn check_real_time(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<
         let (least, since) = floors[i];
         if observation.revision < least || (*changed && observation.revision == least) {
             let what = format!(
-                "shard {shard}: the call at {} was given revision {}, but {least} was answered \
-                at {since} before it",
-                observation.called, observation.revision
+                "shard {shard}: the call at {} was answered at {} with revision {}, but {least} was \
+                answered at {since} before it",
+                observation.called, observation.answered, observation.revision
             );
             return Err(Violation::new("revision order", what));
         }

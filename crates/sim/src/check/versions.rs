@@ -130,7 +130,10 @@ impl Versions {
             })?;
         } else {
             require(!is_quorum || seen.covers(on_quorum), "quorum", || {
-                format!("LEADERLESS-10: read {seen:?} after {on_quorum:?}")
+                format!(
+                    "LEADERLESS-10: a quorum read misses a write that an earlier quorum has seen; \
+                     it read {seen:?} after {on_quorum:?}"
+                )
             })?;
             self.check_read(request.op.plain(), response, &clock)?;
         }
@@ -153,7 +156,7 @@ impl Versions {
         require(
             *self.digests.entry(has.encode()).or_insert(digest) == digest,
             "convergence",
-            || format!("LEADERLESS-1: replicas with {has:?} have different rows"),
+            || format!("LEADERLESS-1: replicas with the same writes have different data; {has:?}"),
         )
     }
 

@@ -26,6 +26,8 @@ mod goals;
 pub(crate) mod guarded_publisher;
 pub(crate) mod holder;
 pub(crate) mod importer;
+#[cfg(any(test, feature = "injected-bugs"))]
+pub(crate) mod inbox;
 pub(crate) mod jobs;
 mod key_user;
 pub(crate) mod leaderless_user;

@@ -6,6 +6,8 @@
 //! deterministic. Then the faults stop, and the job must finish.
 
 mod input;
+#[cfg(feature = "injected-bugs")]
+pub(crate) mod scripted;
 
 use std::collections::BTreeMap;
 

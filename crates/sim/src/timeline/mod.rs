@@ -4,6 +4,7 @@
 //! the records as JSON, and `page.js` draws them. The page loads nothing, and puts the run's data
 //! into the document only as text.
 
+pub(crate) mod call_words;
 pub(crate) mod text;
 mod window;
 
@@ -32,7 +33,7 @@ const FAULTS_MAX: usize = 1_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Interest {
     Start,
-    /// The time around the call with this stamp.
+    /// The time around the response or call with this stamp.
     Call(Stamp),
     End,
 }
@@ -52,6 +53,10 @@ pub(crate) struct Timeline {
     interest: Interest,
     /// When the run reached the part of interest.
     reached: Option<Time>,
+    /// The call whose response has reached its client in this step.
+    answered: Option<(CallerId, u64)>,
+    /// That call in the step of interest. Earlier attempts of the same operation have other ids.
+    served: Option<(CallerId, u64)>,
     now: Time,
     step: u64,
     messages: Window,
@@ -81,6 +86,8 @@ impl Timeline {
         Self {
             interest,
             reached: (interest == Interest::Start).then_some(Time::ZERO),
+            answered: None,
+            served: None,
             now: Time::ZERO,
             step: 0,
             messages: Window::new(MESSAGES_MAX),
@@ -96,12 +103,19 @@ impl Timeline {
 
     pub(crate) fn begin_step(&mut self, now: Time) {
         (self.now, self.step) = (now, self.step + 1);
+        self.answered = None;
+    }
+
+    /// A response reaches its client.
+    pub(crate) fn on_answered(&mut self, response: &ShardResponse) {
+        self.answered = Some((response.origin, response.id));
     }
 
     /// The clients' history has given out this stamp.
     pub(crate) fn on_stamp(&mut self, stamp: Stamp) {
-        if matches!(self.interest, Interest::Call(call) if call <= stamp) {
-            self.reached.get_or_insert(self.now);
+        if self.reached.is_none() && matches!(self.interest, Interest::Call(it) if it <= stamp) {
+            self.reached = Some(self.now);
+            self.served = self.answered;
         }
     }
 
@@ -113,14 +127,17 @@ impl Timeline {
     pub(crate) fn on_request(&mut self, delivery: Delivery, request: &ShardRequest) {
         let ShardRequest { origin, id, shard, body, .. } = request;
         self.shards.insert((*origin, *id), *shard);
-        let text = format!("call {}.{id} {}", origin.0, text::request(body));
+        let text = shorten(format_args!("call {}.{id} {}", origin.0, call_words::request(body)));
         self.on_message(delivery, *shard, Kind::Client, &text);
     }
 
     pub(crate) fn on_response(&mut self, delivery: Delivery, response: &ShardResponse) {
         let ShardResponse { origin, id, body, .. } = response;
         let shard = self.shards.get(&(*origin, *id)).copied().unwrap_or_default();
-        let text = format!("call {}.{id} {}", origin.0, text::response(body));
+        let revision = body.as_ref().ok().and_then(call_words::revision);
+        let revision = revision.map(|it| format!(", at revision {it}")).unwrap_or_default();
+        let words = call_words::response(body);
+        let text = shorten(format_args!("call {}.{id} {words}{revision}", origin.0));
         self.on_message(delivery, shard, Kind::Client, &text);
     }
 
@@ -205,11 +222,13 @@ impl Timeline {
         violation: Option<&Violation>,
     ) -> String {
         let call = self.reached.filter(|_| matches!(self.interest, Interest::Call(_)));
+        let served = self.served.map(|(origin, id)| format!("\"call {}.{id} \"", origin.0));
         let fields = [
             ("command", Quoted(command).to_string()),
             ("summary", Quoted(summary).to_string()),
             ("checker", violation.map_or("null".to_owned(), |it| Quoted(it.checker).to_string())),
             ("call", call.map_or("null".to_owned(), |at| micros(at).to_string())),
+            ("served", served.unwrap_or_else(|| "null".to_owned())),
             ("end", micros(self.now).to_string()),
             ("steps", self.step.to_string()),
             ("nodes", self.nodes.len().to_string()),

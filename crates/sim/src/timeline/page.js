@@ -30,7 +30,9 @@ const faults = run.faults.records.map(([at, step, planned, text, number]) => {
 const lines = run.lines.records.map(([at, step, text]) => ({ at, step, where: 'trace', text }));
 const states = readStates();
 const outages = states.filter((it) => it.state === 'down');
+const falls = states.filter((it) => it.fall);
 const messages = run.messages.records.map(readMessage);
+const served = messages.find((it) => it.call === run.served && it.to.startsWith('client'));
 const violation = run.checker
   && { at: run.end, step: run.steps, where: 'VIOLATION', text: run.summary, color: RED };
 const faultLines = stackFaults();
@@ -44,13 +46,16 @@ let shapes = [];
 
 // A state lasts until the next one of its node and shard. Shard 0 stands for the node itself.
 function readStates() {
-  const last = new Map();
+  const [last, terms] = [new Map(), new Map()];
   return run.states.records.map(([at, step, shard, node, state, term, log]) => {
     const label = shard && state !== 'leaderless' ? `${state}, term ${term}` : state;
     const ended = shard ? 'its replica stops' : 'is up and connected';
-    const text = state ? [label, log].filter(Boolean).join('; ') : ended;
+    const before = terms.get(`${shard} ${node}`);
+    const fall = state && term < before ? `term goes back from ${before} to ${term}` : null;
+    if (state) terms.set(`${shard} ${node}`, term);
+    const text = state ? [label, fall, log].filter(Boolean).join('; ') : ended;
     const until = Math.min(end, run.states.to);
-    const it = { at, step, until, shard, node, state, term, label, text, where: `node ${node}` };
+    const it = { at, step, until, shard, node, state, term, label, fall, text, where: `node ${node}` };
     const previous = last.get(`${shard} ${node}`);
     if (previous) previous.until = at;
     last.set(`${shard} ${node}`, it);
@@ -159,7 +164,8 @@ function drawChart(arrows) {
   const isNamed = arrows.length <= LABELS_MAX;
   const names = arrows.map((it) => drawArrow(pen, it, placed));
   [...captions, ...(isNamed ? names : [])].forEach((drawText) => drawText());
-  if (run.call !== null) drawMarker(pen, run.call, 'the offending call');
+  falls.filter((it) => it.shard === view.shard).forEach((it) => drawFall(pen, it));
+  if (run.call !== null) drawMarker(pen, run.call, `the offending ${served ? 'response' : 'call'}`);
   if (violation) drawMarker(pen, violation.at, `violation found: ${run.checker}`);
   box(pen, '#fff', 0, 0, LEFT, height);
   write(pen, INK, 'faults', 0, AXIS + 8);
@@ -241,6 +247,16 @@ function drawArrow(pen, it, placed) {
     box(pen, '#ffffffd9', spot[0] - 1, spot[1] - 7, width + 2, 13);
     write(pen, it.color, it.label, ...spot);
   };
+}
+
+// Labels a term that goes back. Its band is often too short for a caption.
+function drawFall(pen, it) {
+  const [x, y, width] = [xOf(it.at), rowY(it.where) - BAND, pen.measureText(it.fall).width + 10];
+  if (x < LEFT || x > LEFT + plotWidth()) return;
+  const left = Math.min(x, LEFT + plotWidth() - width);
+  box(pen, RED, x - 1, y - 4, 2, 2 * BAND + 4);
+  box(pen, RED, left - 1, y - 18, width, 16);
+  write(pen, '#fff', it.fall, left + 4, y - 9);
 }
 
 function drawMarker(pen, at, text) {
@@ -337,7 +353,17 @@ function goTo(at, event, shareBefore) {
 
 function goToCall() {
   const isRequest = (it) => it.call && it.from.startsWith('client') && it.shard === view.shard;
-  goTo(run.call, messages.find((it) => it.at === run.call && isRequest(it)), 0.6);
+  const isOffending = (it) => (served ? it.call === served.call : it.at === run.call);
+  const request = messages.find((it) => isOffending(it) && isRequest(it));
+  goTo(request?.at ?? run.call, served ?? request, 0.6);
+}
+
+// A violation of election safety is shown from the last time that one of its nodes forgot its term.
+function goToViolation() {
+  const isNamed = (it) => it.shard === view.shard && run.summary.includes(it.where);
+  const fall = run.checker === 'election safety' && falls.findLast(isNamed);
+  goTo(run.end, violation, 0.9);
+  if (fall && fall.at < view.from) show(fall.at - (run.end - fall.at) / 5, (run.end - fall.at) * 1.3);
 }
 
 // The shard that the violation names, or else that of the client's message which exposed it. In a
@@ -345,7 +371,7 @@ function goToCall() {
 function firstShard(shards) {
   const changes = (shard) => (shard === 1 ? 0 : states.filter((it) => it.shard === shard).length);
   const named = Number(run.summary.match(/shard (\d+)/)?.[1]);
-  const exposing = messages.find((it) => it.call && (it.at === run.call || it.until === run.end));
+  const exposing = served ?? messages.find((it) => it.call && (it.at === run.call || it.until === run.end));
   const busiest = [...shards].sort((a, b) => changes(b) - changes(a))[0];
   return [named, violation && exposing?.shard].find((it) => shards.includes(it)) ?? busiest;
 }
@@ -379,7 +405,7 @@ function addControls() {
   byId('zoom-out').onclick = () => zoom(3);
   byId('whole').onclick = () => show(0, end * 1.01);
   Object.assign(byId('to-call'), { hidden: run.call === null, onclick: goToCall });
-  Object.assign(byId('to-violation'), { hidden: !violation, onclick: () => goTo(run.end, violation, 0.9) });
+  Object.assign(byId('to-violation'), { hidden: !violation, onclick: goToViolation });
 }
 
 function addLegend() {

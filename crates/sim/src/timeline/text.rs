@@ -2,13 +2,11 @@
 
 use std::fmt::{self, Write};
 
-use atoll_api::{Command, Op};
-use atoll_base::{Failure, NodeId};
-use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
+use atoll_base::NodeId;
+use atoll_cluster::ReplicaStatus;
 use atoll_replica::{PeerBody, PeerMessage};
 
 use crate::faults::{Damage, Direction, Fault, Reach};
-use crate::value::decode_value;
 use atoll_raft_steps::text::{Kind, describe};
 
 const TEXT_BYTES_MAX: usize = 240;
@@ -30,36 +28,6 @@ pub(crate) fn peer_message(message: &PeerMessage) -> (Kind, String) {
         PeerBody::DiskFull => (Kind::Other, "DiskFull".to_owned()),
         PeerBody::ValueRequest { .. } => (Kind::Other, "ValueRequest".to_owned()),
         PeerBody::ValueReply(_) => (Kind::Other, "ValueReply".to_owned()),
-    }
-}
-
-pub(super) fn request(body: &RequestBody) -> String {
-    match body {
-        RequestBody::Command(Command { op: Op::Put(put), .. }) => {
-            shorten(format_args!("Put: {}", pair(&put.key, &put.value)))
-        }
-        RequestBody::Command(command) => shorten(format_args!("{:?}", command.op)),
-        other => shorten(format_args!("{other:?}")),
-    }
-}
-
-pub(super) fn response(body: &Result<ResponseBody, Failure>) -> String {
-    match body {
-        Ok(ResponseBody::Get { kv, revision, .. }) => {
-            let found = kv.as_ref().map_or("no key".to_owned(), |kv| pair(&kv.key, &kv.value));
-            shorten(format_args!("Ok: {found}, at revision {revision}"))
-        }
-        Ok(ResponseBody::Command(reply)) => shorten(format_args!("Ok: {reply:?}")),
-        Ok(other) => shorten(format_args!("Ok: {other:?}")),
-        Err(failure) => shorten(format_args!("Failed: {failure}")),
-    }
-}
-
-/// A value of the workload is shown as its number, as in the text of a violation.
-fn pair(key: &[u8], value: &[u8]) -> String {
-    match decode_value(value) {
-        Some((number, _)) => format!("\"{}\" = {number}", key.escape_ascii()),
-        None => format!("\"{}\" = \"{}\"", key.escape_ascii(), value.escape_ascii()),
     }
 }
 
@@ -148,7 +116,7 @@ pub(super) fn shorten(text: fmt::Arguments<'_>) -> String {
 }
 
 /// A JSON string. It has no `<`, so it can't end the element that holds it.
-pub(super) struct Quoted<'a>(pub(super) &'a str);
+pub(crate) struct Quoted<'a>(pub(crate) &'a str);
 
 impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

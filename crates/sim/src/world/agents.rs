@@ -229,7 +229,7 @@ impl Agents {
     }
 
     /// Adds an agent and returns its number.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "injected-bugs"))]
     pub(super) fn add(&mut self, agent: Box<dyn Agent>) -> u32 {
         self.others.push(agent);
         self.all().count() as u32 - 1

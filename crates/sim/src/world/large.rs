@@ -4,6 +4,8 @@
 //! phases, and clients share the catalog that the observer follows.
 
 mod distant_replica;
+#[cfg(feature = "injected-bugs")]
+mod for_scene;
 mod returning_node;
 #[cfg(test)]
 mod round_trips;
@@ -43,7 +45,7 @@ const BALANCE_BOUND: Duration = Duration::from_secs(3600);
 const QUIET: Duration = Duration::from_secs(3);
 
 pub(crate) struct LargeCluster {
-    world: World,
+    pub(crate) world: World,
     options: ScaleOptions,
     /// Nodes up to this id have been started.
     started: usize,
@@ -62,15 +64,7 @@ impl LargeCluster {
     ) -> Result<Self, Violation> {
         let is_possible = options.nodes >= FOUNDERS && options.shards > 0 && options.zones >= 3;
         require(is_possible, "options", || "a run needs 3 nodes, 3 zones and a shard".to_owned())?;
-        let mut this = Self { world: world(options), options: *options, started: 0 };
-        configure(&mut this.world.shell);
-        let (agents, mut ctx) = this.world.ctx();
-        agents.start(&mut ctx);
-        (0..FOUNDERS).for_each(|i| this.world.boot(i));
-        let founders = bootstrap::initial_nodes(FOUNDERS);
-        this.change(|it| {
-            it.cluster().is_none().then(|| plan::bootstrap(7, &founders)).transpose()
-        })?;
+        let mut this = Self::found(options, configure)?;
         this.change(|catalog| {
             balance::update_settings(catalog, |it| {
                 (it.join_delay, it.replace_after) = (Duration::ZERO, Duration::from_secs(2));
@@ -83,6 +77,23 @@ impl LargeCluster {
         }
         this.wait(SHORT_BOUND, Self::leaderless_shard)?;
         this.balance()?;
+        Ok(this)
+    }
+
+    /// Starts the nodes of the catalog, and writes its first records.
+    fn found(
+        options: &ScaleOptions,
+        configure: impl FnOnce(&mut Shell),
+    ) -> Result<Self, Violation> {
+        let mut this = Self { world: world(options), options: *options, started: 0 };
+        configure(&mut this.world.shell);
+        let (agents, mut ctx) = this.world.ctx();
+        agents.start(&mut ctx);
+        (0..FOUNDERS).for_each(|i| this.world.boot(i));
+        let founders = bootstrap::initial_nodes(FOUNDERS);
+        this.change(|it| {
+            it.cluster().is_none().then(|| plan::bootstrap(7, &founders)).transpose()
+        })?;
         Ok(this)
     }
 
@@ -222,7 +233,7 @@ impl LargeCluster {
     }
 
     /// Commits the transactions that `plan` derives from the catalog, until it has none.
-    fn change(
+    pub(crate) fn change(
         &mut self,
         plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
     ) -> Result<(), Violation> {
@@ -269,7 +280,7 @@ impl LargeCluster {
         nodes.find(|node| node.lanes().any(|it| it.leads(ShardId::SYSTEM))).map(|node| node.id)
     }
 
-    fn catalog(&self) -> &Catalog {
+    pub(crate) fn catalog(&self) -> &Catalog {
         &self.world.observer.catalog
     }
 

@@ -406,6 +406,9 @@ impl World {
                 self.nodes[index(to)].on_request(client, *request, within, ctx);
             }
             (_, Place::Client(client), Packet::Answer(answer)) => {
+                if let Some(timeline) = &mut self.fabric.timeline {
+                    timeline.on_answered(&answer);
+                }
                 let (agents, mut ctx) = self.ctx();
                 agents.who(client).on_answer(*answer, &mut ctx);
             }

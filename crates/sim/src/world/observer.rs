@@ -57,11 +57,38 @@ pub(crate) struct Observer {
     /// The replicas that have just given up their votes, as after a loss of their log.
     pub(super) lost_votes: Vec<(ShardId, NodeId)>,
     pub(crate) triggers: FaultTriggers,
+    /// Set in a scene, which goes on after a violation: the first one of each checker.
+    pub(crate) findings: Option<Vec<Violation>>,
 }
 
 impl Observer {
     /// Checks the output of a lane of `node`.
     pub(crate) fn output(
+        &mut self,
+        node: NodeId,
+        wall: Timestamp,
+        output: &Output,
+    ) -> Result<(), Violation> {
+        self.check_output(node, wall, output).or_else(|it| self.keep_or_return(it))
+    }
+
+    /// Returns a violation, unless the run is a scene.
+    fn keep_or_return(&mut self, violation: Violation) -> Result<(), Violation> {
+        if self.findings.is_none() {
+            return Err(violation);
+        }
+        self.keep_finding(violation);
+        Ok(())
+    }
+
+    pub(super) fn keep_finding(&mut self, violation: Violation) {
+        let findings = self.findings.get_or_insert_default();
+        if findings.iter().all(|it| it.checker != violation.checker) {
+            findings.push(violation);
+        }
+    }
+
+    fn check_output(
         &mut self,
         node: NodeId,
         wall: Timestamp,
@@ -79,7 +106,8 @@ impl Observer {
     /// A log write of `node` is durable, so the messages that waited for it are sent.
     pub(crate) fn durable(&mut self, node: NodeId, write: &LogWrite) -> Result<(), Violation> {
         self.records(Stage::Durable, node, write)?;
-        write.after.values().flatten().try_for_each(|message| self.message(node, message))
+        let checked = write.after.values().flatten().try_for_each(|it| self.message(node, it));
+        checked.or_else(|it| self.keep_or_return(it))
     }
 
     /// `node` restarted with these logs. After damage it may have lost whole shards.

@@ -1,9 +1,7 @@
 //! A client that makes one call at a time and runs the world until it ends. Its decisions are the
 //! client library's: [`Proximity`], [`LeaderSearch`], [`Call`] and [`Coordinator`].
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use atoll_api::{CommandId, PartKey};
@@ -13,12 +11,11 @@ use atoll_cluster::catalog::region::Region;
 use atoll_cluster::retry::{RetryPolicy, Target};
 use atoll_cluster::routing::{self, Avoided, LeaderSearch, Location, Proximity};
 use atoll_cluster::txn::{Coordinator, Division, Outcome, Plan, Step};
-use atoll_cluster::{CallerId, Descriptor, RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 
 use super::super::LargeCluster;
 use super::{ROUND_TRIP, nodes, region, region_of};
-use crate::client::ClientContext;
-use crate::client::agent::Agent;
+use crate::client::inbox::Inbox;
 use crate::fabric::{Event, Packet, Token};
 use crate::network::Place;
 
@@ -27,19 +24,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 
 type Response = Result<ResponseBody, Failure>;
-
-/// Responses by request id. A broken stream is ignored, as if the other end were silent.
-#[derive(Clone, Default)]
-struct Inbox(Rc<RefCell<BTreeMap<u64, Response>>>);
-
-impl Agent for Inbox {
-    fn start(&mut self, _: &mut ClientContext<'_>) {}
-    fn on_timer(&mut self, _: Token, _: &mut ClientContext<'_>) {}
-    fn on_broken(&mut self, _: NodeId, _: CallerId, _: &mut ClientContext<'_>) {}
-    fn on_answer(&mut self, answer: ShardResponse, _: &mut ClientContext<'_>) {
-        self.0.borrow_mut().insert(answer.id, answer.body);
-    }
-}
 
 pub(super) struct Caller {
     pub(super) cluster: LargeCluster,
@@ -168,7 +152,7 @@ impl Caller {
     }
 
     fn take(&self, id: u64) -> Option<Response> {
-        self.inbox.0.borrow_mut().remove(&id)
+        self.inbox.take(id)
     }
 
     /// One attempt, which ends early if another node turns out to lead.
