@@ -219,7 +219,7 @@ const LIMITS: [Limit; 15] = [
     Limit {
         name: "waiting-calls",
         quota: (None, None),
-        take: step!(|team, _| team.wait_for_messages().await),
+        take: step!(|team, n| team.wait_for_messages(n).await),
         at_once: 1,
         told: "user app has 16384 waiting calls",
         second_user: SecondUser::Served,
@@ -314,14 +314,19 @@ impl<'a> Team<'a> {
     }
 
     /// Starts 512 calls that wait for the next message of the user's stream.
-    async fn wait_for_messages(&self) -> Result<(), Failure> {
+    async fn wait_for_messages(&self, step: u64) -> Result<(), Failure> {
+        // One connection has room for a share, and for no call beyond it.
+        let client = match step {
+            0 => log_in(&self.nodes.cluster, self.user, LONG).await?,
+            _ => self.keys.client().clone(),
+        };
         self.keys.stream(self.user).create(StreamOptions::default()).await?;
         let shard = self.root.describe_keyspace(self.keys.name()).await?.shards[0].shard;
         let read = |waits: bool| {
             let (stream, from) = (self.user.into(), ReadFrom::End);
             let query = MessagesQuery { stream, birth: None, from, limit: 1, waits };
             let body = RequestBody::Stream(StreamQuery::Messages(query));
-            let client = self.keys.client().clone();
+            let client = client.clone();
             async move { client.ask_node(NodeId(1), shard, body, LONG).await.map(drop) }
         };
         let mut waiting: FuturesUnordered<_> = (0..512).map(|_| read(true)).collect();
