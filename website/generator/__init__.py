@@ -2,7 +2,7 @@
 
 `pages` and `contents` prepare the repository's Markdown for mdBook. `cli`, `grpc` and `openapi` write references
 from the binary's help and from the `schema`, and `libraries` runs rustdoc, pdoc and TypeDoc.
-`links` checks the result.
+`timelines` draws the simulator's scenes, and `source` shows the linked code. `links` checks the result.
 """
 
 from pathlib import Path

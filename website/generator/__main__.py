@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from . import WEBSITE, cli, contents, grpc, libraries, links, openapi, pages, schema
+from . import WEBSITE, cli, contents, grpc, libraries, links, openapi, pages, schema, source, timelines
 
 REFERENCES = """# References
 
@@ -28,14 +28,19 @@ line and gRPC. The reference of each library has its own search.
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, help="the program atoll, whose help becomes a reference")
+    parser.add_argument("scenes", type=Path, help="the simulator's example that runs the scenes of the timelines")
     parser.add_argument("tools", type=Path, help="the folder that install.sh has filled")
     parser.add_argument("folder", type=Path)
     args = parser.parse_args()
     folder, tools = args.folder.resolve(), args.tools.resolve()
     book, site = folder / "book", folder / "site"
-    write_book(book, args.binary)
+    manual, scenes = pages.read(), timelines.run(args.scenes)
+    write_book(book, args.binary, manual, scenes)
     subprocess.run([tools / "conda/bin/mdbook", "build", book, "--dest-dir", site], check=True)
     stop_marking_stop_words(site)
+    pages.write_linked_sources(manual, site)
+    for scene in scenes.values():
+        source.write_file(scene["code"]["path"], site)
     libraries.write_python(site / "reference/python")
     libraries.write_typescript(site / "reference/typescript", tools)
     libraries.write_rust(site / "reference/rust", folder / "cargo")
@@ -44,13 +49,13 @@ def main() -> None:
     print(f"the site begins at {site / 'index.html'}")
 
 
-def write_book(book: Path, binary: Path) -> None:
+def write_book(book: Path, binary: Path, manual: dict[str, str], scenes: dict[str, timelines.Scene]) -> None:
     """Replaces the folder by the input of mdBook."""
     if book.exists():
         shutil.rmtree(book)
-    source = book / "src"
-    source.mkdir(parents=True)
-    for name in ["book.toml", "site.css", "ranking.js"]:
+    folder = book / "src"
+    folder.mkdir(parents=True)
+    for name in ["book.toml", "site.css", "code.css", "timeline.css", "ranking.js", "timeline.js"]:
         shutil.copy(WEBSITE / name, book)
 
     version = subprocess.check_output([binary, "--version"], text=True).split()[-1]
@@ -58,13 +63,14 @@ def write_book(book: Path, binary: Path) -> None:
     rust = ", ".join(f"[`{it}`](rust/{it.replace('-', '_')}/index.html)" for it in libraries.CRATES)
     references = {"reference/index.md": REFERENCES.format(version=version, rust=rust)}
     references |= cli.pages(binary) | grpc.pages(api)
-    manual = pages.read()
-    files = references | {pages.site_path(path): pages.convert(path, manual, source) for path in manual}
+    files = references | {
+        pages.site_path(path): timelines.insert(pages.convert(path, manual, folder), path, scenes) for path in manual
+    }
     files["SUMMARY.md"] = contents.summary(manual, references)
     files["reference/openapi.json"] = json.dumps(openapi.describe(api, version), indent=1)
     for path, text in files.items():
-        (source / path).parent.mkdir(parents=True, exist_ok=True)
-        (source / path).write_text(text, encoding="utf-8")
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text, encoding="utf-8")
 
 
 def stop_marking_stop_words(site: Path) -> None:

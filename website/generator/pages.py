@@ -1,17 +1,15 @@
 """Reads the repository's Markdown, and adapts its links to the site.
 
-A page keeps its path, except that README.md becomes index.md. A linked source file is copied to the site as text, so
-that the site needs neither a clone nor a network.
+A page keeps its path, except that README.md becomes index.md. A link to a source file leads to a page of `source`.
 """
 
-import html
 import posixpath
 import re
 import shutil
 import subprocess
 from pathlib import Path
 
-from . import ROOT
+from . import ROOT, source
 
 # Code comes first, so that a link inside it is skipped.
 LINK = re.compile(r"^ *```.*?^ *```$|`[^`\n]*`|\]\((?P<target>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.M | re.S)
@@ -40,22 +38,27 @@ def read() -> dict[str, str]:
 
 def linked_pages(path: str, text: str) -> list[str]:
     """Returns the paths of the pages that a text of the page `path` links to, in their order."""
-    targets = (resolve(path, link["target"]) for link in LINK.finditer(text) if link["target"])
-    return [target for target in targets if target.endswith(".md")]
+    return [target for target in targets(path, text) if target.endswith(".md")]
 
 
 def site_path(path: str) -> str:
     return re.sub(r"(^|/)README\.md$", r"\1index.md", path)
 
 
-def convert(path: str, pages: dict[str, str], source: Path) -> str:
-    """Returns a page for mdBook, and copies the files that it links to into the folder `source`."""
+def convert(path: str, pages: dict[str, str], folder: Path) -> str:
+    """Returns a page for mdBook, and copies its pictures into the folder."""
 
     def adapt(link: re.Match[str]) -> str:
         if not link["target"]:
             return link[0]
         target = resolve(path, link["target"])
-        target = site_path(target) if target in pages else copy(target, source)
+        if target in pages:
+            target = site_path(target)
+        elif target.endswith(PICTURES):
+            (folder / target).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(ROOT / target, folder / target)
+        else:
+            target = source.page_of(target)
         return f"]({posixpath.relpath(target, posixpath.dirname(path) or '.')}{link['anchor'] or ''})"
 
     text = LINK.sub(adapt, pages[path])
@@ -64,28 +67,21 @@ def convert(path: str, pages: dict[str, str], source: Path) -> str:
     return text
 
 
+def write_linked_sources(pages: dict[str, str], site: Path) -> None:
+    """Adds the other files and the folders that the pages link to."""
+    for target in {target for path, text in pages.items() for target in targets(path, text)}:
+        if (ROOT / target).is_dir():
+            source.write_folder(target, files_in(target), site)
+        elif target not in pages and not target.endswith(PICTURES):
+            source.write_file(target, site)
+
+
+def targets(path: str, text: str) -> list[str]:
+    return [resolve(path, link["target"]) for link in LINK.finditer(text) if link["target"]]
+
+
 def resolve(page: str, target: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(page), target))
-
-
-def copy(path: str, source: Path) -> str:
-    """Copies a file, or a folder with a list of its files, and returns its path in the site."""
-    if (ROOT / path).is_dir():
-        folder = posixpath.dirname(copy_path(f"{path}/index"))
-        copies = {name: posixpath.relpath(copy(name, source), folder) for name in files_in(path)}
-        items = "".join(f'<li><a href="{html.escape(to)}">{html.escape(name)}</a>' for name, to in copies.items())
-        head = f'<!doctype html><meta name="viewport" content="width=device-width"><title>{html.escape(path)}</title>'
-        (source / folder / "index.html").write_text(f"{head}<ul>{items}</ul>", encoding="utf-8")
-        return f"{folder}/index.html"
-    target = path if path.endswith(PICTURES) else copy_path(path)
-    (source / target).parent.mkdir(parents=True, exist_ok=True)
-    shutil.copyfile(ROOT / path, source / target)
-    return target
-
-
-def copy_path(path: str) -> str:
-    """Browsers show a .txt file instead of saving it. Hosts may leave out folders whose names begin with a dot."""
-    return f"source/{path.removeprefix('.')}.txt"
 
 
 def files_in(folder: str) -> list[str]:

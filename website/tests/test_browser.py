@@ -31,11 +31,27 @@ QUESTIONS = {
     "why did my job fail": "docs/queued-jobs.html#why-did-a-job-fail",
     "rate limit for workers": "docs/job-queue.html#limits-of-a-consumer",
     "deploy on Kubernetes": "docs/install.html#kubernetes",
+    "connect from Go": "docs/grpc.html#connect-from-go",
+    "list all keys with a prefix": "docs/cli.html#list-all-keys-with-a-prefix",
+    "ACID": "docs/concepts/transactions.html",
+    "RPC": "docs/concepts/remote-calls.html",
     "Sidekiq": "docs/comparison.html#river-and-sidekiq",
     "atoll stream redrive": "reference/cli/stream.html#atoll-stream-redrive",
     "PutRequest": "reference/grpc/kv.html#type-putrequest",
 }
 FIRST_RESULTS = 5
+# The scenes of each tour.
+TIMELINES = {
+    "raft": ["election", "figure-8"],
+    "consistency": ["stale-read"],
+    "quorums": ["read-repair"],
+    "conflicts": ["conflict"],
+    "primary-backup": ["failover"],
+    "transactions": ["two-phase-commit"],
+    "locks": ["fenced-lock"],
+    "partitioning": ["shard-move"],
+    "mapreduce": ["lost-map-task"],
+}
 
 
 class Browser:
@@ -75,6 +91,11 @@ class Browser:
         [element] = self.post("/element", using="css selector", value=selector).values()
         return f"/element/{element}"
 
+    def click(self, selector: str) -> None:
+        # The menu bar may cover an element at the edge of the window.
+        self.evaluate(f"document.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
+        self.post(f"{self.element(selector)}/click")
+
     def search(self, question: str) -> list[str]:
         """Types into the open search bar, and returns the addresses of the results."""
         bar = self.element("#mdbook-searchbar")
@@ -101,13 +122,52 @@ def browser() -> Iterator[Browser]:
 
 def test_search_answers_everyday_questions(browser: Browser, site: Path) -> None:
     browser.open(site / "docs/tutorial.html")
-    browser.post(browser.element("#mdbook-search-toggle") + "/click")
+    browser.click("#mdbook-search-toggle")
     unanswered = {}
     for question, answer in QUESTIONS.items():
         results = [url.removeprefix(site.as_uri() + "/") for url in browser.search(question)[:FIRST_RESULTS]]
         if not any(url.startswith(answer) for url in results):
             unanswered[question] = results
     assert not unanswered, json.dumps(unanswered, indent=1)
+
+
+def test_search_finds_each_subject_of_the_course(browser: Browser, site: Path) -> None:
+    course = (Path(__file__).parents[2] / "docs/course.md").read_text(encoding="utf-8")
+    subjects = re.findall(r"^\| ([^|]+) \| \[[^]]+]\((concepts/[a-z-]+)\.md", course, re.MULTILINE)
+    assert len(subjects) > 30
+    browser.open(site / "docs/tutorial.html")
+    browser.click("#mdbook-search-toggle")
+    unanswered = {}
+    for subject, tour in subjects:
+        results = browser.search(subject)[:FIRST_RESULTS]
+        if not any(f"/docs/{tour}.html" in url or "/docs/course.html" in url for url in results):
+            unanswered[subject] = results
+    assert not unanswered, json.dumps(unanswered, indent=1)
+
+
+@pytest.mark.parametrize(("tour", "scene"), [(tour, scene) for tour in TIMELINES for scene in TIMELINES[tour]])
+def test_timeline_steps_through_both_runs(browser: Browser, site: Path, tour: str, scene: str) -> None:
+    browser.open(site / f"docs/concepts/{tour}.html")
+    timeline, run = f"#timeline-{scene}", f"#timeline-{scene} .run:not([hidden])"
+
+    def shown(selector: str) -> list[str]:
+        parts = f"[...document.querySelectorAll('{timeline} {selector}')]"
+        return browser.evaluate(f"{parts}.filter(it => it.checkVisibility()).map(it => it.textContent)")
+
+    for verdict in [".verdict.passed", ".verdict.failed"]:
+        assert len(shown(".verdict")) == len(shown(verdict)) == 1
+        count = len(shown(".step-buttons button"))
+        assert count >= 3
+        browser.click(f"{run} .step-buttons button")
+        for step in range(1, count + 1):
+            [caption] = shown(".caption")
+            assert caption.startswith(f"Step {step} of {count}.")
+            browser.click(f"{run} .next")
+        browser.click(f"{timeline} .switch")
+
+    [line] = shown(".listing .marked")
+    browser.click(f"{timeline} .origin a")
+    assert browser.wait_for("document.querySelector('.source-page :target')?.textContent") == line
 
 
 @pytest.mark.parametrize(
@@ -127,7 +187,7 @@ def test_reference_of_a_library_has_its_methods(browser: Browser, site: Path, pa
 def test_pages_fit_a_phone(browser: Browser, site: Path) -> None:
     browser.post("/goog/cdp/execute", cmd="Emulation.setDeviceMetricsOverride", params=PHONE)
     pages = ["index", "docs/performance", "docs/configuration", "reference/cli/serve", "reference/grpc/streams"]
-    for page in pages:
+    for page in [*pages, "docs/course", *(f"docs/concepts/{tour}" for tour in TIMELINES)]:
         browser.open(site / f"{page}.html")
         overflow = browser.evaluate("(it => it.scrollWidth - it.clientWidth)(document.querySelector('.content'))")
         assert overflow == 0, page

@@ -11,6 +11,7 @@ use crate::test_folder::require_in_memory;
 use crate::{long_tests, report};
 
 const INSTALL: &str = "ci --ignore-scripts --prefer-offline --no-audit --no-fund";
+const SITE_SCRIPT: &str = "website/timeline.js";
 
 /// Installs the locked dependencies, and generates the messages.
 pub(crate) fn generate(root: &Path) -> Result<()> {
@@ -27,27 +28,32 @@ pub(crate) fn build(root: &Path) -> Result<()> {
     require(&mut npm(root, "run build"))
 }
 
-/// Lints the built package, and the programs of the scenarios.
+/// Lints the built package, the programs of the scenarios, and the script of the site's timelines.
 pub(crate) fn lint(root: &Path) -> Result<()> {
     if !is_available("npm") {
         return Ok(());
     }
     require(&mut npm(root, "run lint"))?;
     require(&mut npm(root, "run lint:package"))?;
-    let programs = ["typescript.ts", "contract.mjs", "surface.mjs"];
-    programs.iter().try_for_each(|name| lint_scenario_program(root, name))
+    for name in ["typescript.ts", "contract.mjs", "surface.mjs"] {
+        lint_outside_package(root, &format!("scenarios/programs/{name}"))?;
+    }
+    lint_outside_package(root, SITE_SCRIPT)?;
+    let mut tsc = Command::new(root.join("typescript/node_modules/.bin/tsc"));
+    let flags = "--noEmit --allowJs --checkJs --strict --target es2022 --skipLibCheck";
+    require(tsc.args(flags.split(' ')).arg(SITE_SCRIPT).current_dir(root))
 }
 
 /// The package's settings apply only to its own files. So the linters get the program on their
 /// standard input, under the name of a test.
-fn lint_scenario_program(root: &Path, name: &str) -> Result<()> {
+fn lint_outside_package(root: &Path, path: &str) -> Result<()> {
     let package = root.join("typescript");
     for (program, flags) in [
         ("prettier", "--check --stdin-filepath=test/scenarios.ts"),
         ("eslint", "--max-warnings=0 --stdin --stdin-filename=test/scenarios.ts"),
     ] {
         let mut linter = Command::new(package.join("node_modules/.bin").join(program));
-        linter.stdin(File::open(root.join("scenarios/programs").join(name))?);
+        linter.stdin(File::open(root.join(path))?);
         require(linter.args(flags.split(' ')).current_dir(&package))?;
     }
     Ok(())

@@ -5,10 +5,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::cargo::{cargo, require, target_folder};
+use crate::cargo::{TEST_BUILD, cargo, require, target_folder};
 use crate::{flags, long_tests, typescript};
 
-/// Builds the binary unless `arguments` name one. Its help becomes a reference.
+/// Builds the binary unless `arguments` name one. Its help becomes a reference. The
+/// simulator's scenes are always built, since they need bugs that no server has.
 pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
     let [binary] = flags::texts(arguments, ["--binary"])?;
     let existing =
@@ -16,7 +17,13 @@ pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
     let binary = binary.map(existing).transpose()?;
     install(root)?;
     typescript::generate(root)?;
-    build(root, &binary.map_or_else(|| build_binary(root), Ok)?)
+    let binary = binary.map_or_else(|| build_binary(root), Ok)?;
+    let features = "--package atoll-sim --features injected-bugs";
+    require(&mut cargo(
+        root,
+        &format!("build --locked --profile quick {features} --example scenes"),
+    ))?;
+    build(root, &binary, &target_folder()?.join("quick/examples/scenes"))
 }
 
 pub(crate) fn install(root: &Path) -> Result<()> {
@@ -27,7 +34,11 @@ pub(crate) fn install(root: &Path) -> Result<()> {
 /// TypeScript package.
 pub(crate) fn test(root: &Path) -> Result<()> {
     let binary = long_tests::atoll()?;
-    build(root, &binary)?;
+    require(&mut cargo(
+        root,
+        &format!("build --quiet --profile test {TEST_BUILD} --example scenes"),
+    ))?;
+    build(root, &binary, &target_folder()?.join("debug/examples/scenes"))?;
     let mut pytest = python(root, "-m pytest -p no:cacheprovider tests");
     require(pytest.env("ATOLL_BIN", binary).env("ATOLL_SITE", folder()?.join("site")))
 }
@@ -37,8 +48,8 @@ fn build_binary(root: &Path) -> Result<PathBuf> {
     Ok(target_folder()?.join("quick/atoll"))
 }
 
-fn build(root: &Path, binary: &Path) -> Result<()> {
-    require(python(root, "-m generator").arg(binary).arg(tools(root)).arg(folder()?))
+fn build(root: &Path, binary: &Path, scenes: &Path) -> Result<()> {
+    require(python(root, "-m generator").args([binary, scenes]).arg(tools(root)).arg(folder()?))
 }
 
 /// The Python that `install.sh` has set up, in the folder `website`.

@@ -1,0 +1,189 @@
+"""Draws the simulator's scenes, where a page has the comment `<!-- timeline: NAME -->`.
+
+The example `scenes` of the simulator writes each scene as JSON. The HTML has all steps of both runs, and
+`timeline.js` shows one of them at a time.
+"""
+
+import json
+import re
+import subprocess
+import tempfile
+import textwrap
+from html import escape
+from pathlib import Path
+from typing import TypedDict
+
+from . import ROOT, source
+
+MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
+ROW_PIXELS = 34
+BAND_PIXELS = 12
+LEGEND = '<p class="legend">A box is a log entry, and t2 means term 2. The node knows a filled one to be committed.</p>'
+
+Message = TypedDict("Message", {"from": str, "to": str, "text": str, "lost": bool})
+
+
+class Entry(TypedDict):
+    term: int
+    text: str
+    committed: bool
+
+
+class State(TypedDict):
+    role: str
+    text: str
+    log: list[Entry]
+
+
+class Step(TypedDict):
+    caption: str
+    messages: list[Message]
+    states: list[State]
+
+
+class Run(TypedDict):
+    steps: list[Step]
+    passed: bool
+    verdict: str
+
+
+class Code(TypedDict):
+    """An excerpt. The texts find its first line, its last line, and the line that decides."""
+
+    path: str
+    first: str
+    last: str
+    decides: str
+
+
+Scene = TypedDict(
+    "Scene",
+    {"name": str, "title": str, "safeguard": str, "code": Code, "participants": list[str], "with": Run, "without": Run},
+)
+
+
+def run(program: Path) -> dict[str, Scene]:
+    """Runs the scenes, and returns them by their names. The program fails if a caption is not true."""
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run([program, folder], check=True)
+        return {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in Path(folder).glob("*.json")}
+
+
+def insert(text: str, page: str, scenes: dict[str, Scene]) -> str:
+    """Replaces the markers in the text of a page."""
+    return MARKER.sub(lambda marker: figure(scenes[marker["name"]], page), text)
+
+
+def figure(scene: Scene, page: str) -> str:
+    name, participants = scene["name"], scene["participants"]
+    return (
+        f'<figure class="timeline" id="timeline-{name}"><figcaption>{escape(scene["title"])}</figcaption>'
+        f'<p class="safeguard"><b>Safeguard:</b> {escape(scene["safeguard"])}</p>'
+        '<label class="switch" hidden><input type="checkbox" role="switch" autocomplete="off"> '
+        "Remove the safeguard</label>"
+        f"{run_html(scene['with'], participants, f'{name}-with', 'This run, with the safeguard')}"
+        f"{run_html(scene['without'], participants, f'{name}-without', 'This run, without the safeguard')}"
+        f"{excerpt(scene['code'], page)}</figure>"
+    )
+
+
+def run_html(run: Run, participants: list[str], name: str, title: str) -> str:
+    count = len(run["steps"])
+    buttons = "".join(f'<button aria-label="Step {at}">{at}</button>' for at in range(1, count + 1))
+    names = "".join(f"<span>{escape(it)}</span>" for it in participants)
+    steps = "".join(step_html(step, at + 1, count, participants) for at, step in enumerate(run["steps"]))
+    outcome = "passed" if run["passed"] else "failed"
+    return (
+        f'<div class="run"><div class="chart"><div class="step-buttons">{buttons}</div>'
+        f'<div class="names">{names}</div>{chart(run["steps"], participants, name)}</div>'
+        '<div class="stepper" hidden><button class="back">Back</button> <button class="next">Next</button></div>'
+        f'<div class="steps" aria-live="polite">{steps}</div>'
+        f'<p class="verdict {outcome}"><b>{title}:</b> {escape(run["verdict"])}</p></div>'
+    )
+
+
+def chart(steps: list[Step], participants: list[str], name: str) -> str:
+    """Time runs from left to right. Each participant has a row in the colours of its roles; messages are arrows."""
+    width = 100 / len(steps)
+    middles = {it: ROW_PIXELS * at + ROW_PIXELS // 2 for at, it in enumerate(participants)}
+    columns = []
+    for at, step in enumerate(steps):
+        across = f'x="{at * width:.2f}%" width="{width:.2f}%"'
+        shapes = [f'<rect class="column" {across} height="100%"/>']
+        for middle, state in zip(middles.values(), step["states"], strict=True):
+            top = middle - BAND_PIXELS // 2
+            shapes.append(f'<rect class="band {role_class(state)}" {across} y="{top}" height="{BAND_PIXELS}"/>')
+        gap = width / (len(step["messages"]) + 1)
+        for place, message in enumerate(step["messages"]):
+            left = at * width + gap * (place + 0.6)
+            shapes.append(arrow(message, left, left + gap * 0.8, middles, name))
+        columns.append(f"<g>{''.join(shapes)}</g>")
+    heads = (
+        f'<marker id="{name}-arrives" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="6" markerHeight="6" '
+        'orient="auto"><path d="M0 1L8 4L0 7z"/></marker>'
+        f'<marker id="{name}-lost" viewBox="0 0 8 8" refX="4" refY="4" markerWidth="7" markerHeight="7">'
+        '<path class="cross" d="M1 1L7 7M7 1L1 7"/></marker>'
+    )
+    return f'<svg aria-hidden="true" height="{ROW_PIXELS * len(participants)}">{heads}{"".join(columns)}</svg>'
+
+
+def arrow(message: Message, left: float, right: float, middles: dict[str, int], name: str) -> str:
+    """A lost message ends before the row of its receiver."""
+    start, end = middles[message["from"]], middles[message["to"]]
+    short = ROW_PIXELS // 2 if message["lost"] else BAND_PIXELS // 2
+    end += short if end < start else -short
+    fate = "lost" if message["lost"] else "arrives"
+    ends = f'x1="{left:.2f}%" y1="{start}" x2="{right:.2f}%" y2="{end}"'
+    return f'<line class="{fate}" {ends} marker-end="url(#{name}-{fate})"/>'
+
+
+def step_html(step: Step, number: int, count: int, participants: list[str]) -> str:
+    states = "".join(state_html(name, state) for name, state in zip(participants, step["states"], strict=True))
+    has_logs = any(state["log"] for state in step["states"])
+    messages = "".join(
+        f"<li><b>{escape(it['from'])} → {escape(it['to'])}</b> {escape(it['text'])}"
+        f"{' <em>(lost)</em>' if it['lost'] else ''}</li>"
+        for it in step["messages"]
+    )
+    return (
+        f'<div class="step"><p class="caption"><b>Step {number} of {count}.</b> {escape(step["caption"])}</p>'
+        f'<div class="details"><div><div class="states">{states}</div>{LEGEND if has_logs else ""}</div>'
+        f"<ol>{messages}</ol></div></div>"
+    )
+
+
+def state_html(name: str, state: State) -> str:
+    log = " ".join(entry_html(entry) for entry in state["log"])
+    role = f'<span class="role {role_class(state)}">{escape(state["role"])}</span>'
+    return f"<b>{escape(name)}</b>{role}<span>{escape(state['text'])} {log}</span>"
+
+
+def entry_html(entry: Entry) -> str:
+    classes = f"entry term-{entry['term'] % 5}" + (" committed" if entry["committed"] else "")
+    return f'<span class="{classes}">t{entry["term"]} {escape(entry["text"])}</span>'
+
+
+def role_class(state: State) -> str:
+    return escape(state["role"].replace(" ", "-"))
+
+
+def excerpt(code: Code, page: str) -> str:
+    """Takes the lines from the source, so that the page can't show code that the product no longer has."""
+    path = code["path"]
+    lines = (ROOT / path).read_text(encoding="utf-8").splitlines()
+
+    def find(text: str, start: int, end: int) -> int:
+        for at in range(start, end):
+            if text in lines[at]:
+                return at
+        raise ValueError(f"{path} has no line with `{text}` for a timeline of {page}")
+
+    first = find(code["first"], 0, len(lines))
+    last = find(code["last"], first + 1, len(lines))
+    decides = find(code["decides"], first, last + 1) + 1
+    shown = textwrap.dedent("\n".join(lines[first : last + 1])).splitlines()
+    switch = " <code>injected_bug!</code> is always false in a server." if "injected_bug!" in "".join(shown) else ""
+    return (
+        f'<p class="origin">Line {decides} of <a href="{source.link(path, page)}#L{decides}">{escape(path)}</a> '
+        f"decides.{switch}</p>{source.listing(path, shown, first + 1, decides)}"
+    )
