@@ -260,6 +260,16 @@ refusals! {
     /// A new partitioned stream would give a user more shards than one user may have.
     ShardShare { user: &'a str, count: u64, limit: u64 } = PreconditionFailed,
         "user {user} would have {count} partitions, limit for this user {limit}";
+    /// A user has its share of a node's watches. The details name the user and its count.
+    WatchShare { details: &'a str } = Overloaded,
+        "watch refused: {details} on this node, which is the share of one user";
+    /// The same for a watch that counts several times.
+    LongWatchShare { details: &'a str, weight: u64 } = Overloaded,
+        "watch refused: {details} on this node, which is the share of one user; this watch of long \
+         keys counts as {weight}";
+    /// A user has its share of a node's waiting calls.
+    WaitShare { details: &'a str } = Overloaded,
+        "call refused: {details} on this node, which is the share of one user";
 }
 
 impl Refusal<'_> {
@@ -314,6 +324,17 @@ pub fn keyspace_over_quota(failure: &Failure) -> Option<&str> {
         | Refusal::RateQuota { keyspace, .. } => Some(keyspace),
         _ => None,
     }
+}
+
+/// Whether a node has refused a watch or a waiting call because its user has its share.
+#[must_use]
+pub fn is_beyond_share(failure: &Failure) -> bool {
+    use Refusal::{LongWatchShare, WaitShare, WatchShare};
+    failure.code == Code::Overloaded
+        && matches!(
+            underlying(failure),
+            Some(WatchShare { .. } | LongWatchShare { .. } | WaitShare { .. })
+        )
 }
 
 /// Whether the text is also that of a missing consumer or schedule, in a stream of a shorter name.

@@ -5,8 +5,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::refusal::is_beyond_share;
 use atoll_base::{Failure, ShardId};
-use atoll_cluster::call::is_beyond_share;
 use atoll_cluster::{RequestBody, ResponseBody};
 pub use atoll_wire::v1::StageTimes;
 

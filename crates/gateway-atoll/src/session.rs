@@ -308,7 +308,7 @@ impl Session {
         let now = self.ctx.clock.at(began);
         // The user of a session is unknown while the node is starting.
         if let Some(known) = access.requester() {
-            self.response_memory.holder.get_or_init(|| known.holder);
+            self.response_memory.recipient.get_or_init(|| known.recipient());
         }
         let requester = access.requester().filter(|it| !self.is_member || it.role != Role::Node);
         let mut requests = Vec::with_capacity(calls.len());
@@ -377,14 +377,15 @@ impl Session {
             let mut long = lock(&self.long);
             // Another node waits for all of its users, and one of them must not use up its session.
             let of_node = if self.is_member && requester.is_none() { GATEWAY_CALLS_MAX } else { 0 };
-            if long.waits.len() >= self.in_flight_max.max(of_node) {
-                return Err(self.too_many("calls waiting for locks and messages"));
+            let limit = self.in_flight_max.max(of_node);
+            if long.waits.len() >= limit {
+                return Err(self.too_many(limit, "calls waiting for locks and messages"));
             }
             long.waits.insert(id, take_share()?);
             return Ok(());
         }
         if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
-            return Err(self.too_many("calls in flight"));
+            return Err(self.too_many(self.in_flight_max, "calls in flight"));
         }
         if request.body.is_watch() {
             let _share = take_share()?;
@@ -468,11 +469,10 @@ impl Session {
         lock(&self.long).watches.get(&call).is_some_and(|it| it.is_established)
     }
 
-    fn too_many(&self, what: &str) -> Failure {
-        let limit = self.in_flight_max;
-        let text = format!(
-            "call refused: the session has {limit} {what}, the limit requests_in_flight_max"
-        );
+    fn too_many(&self, limit: usize, what: &str) -> Failure {
+        let name =
+            if limit == self.in_flight_max { "requests_in_flight_max" } else { "for a node" };
+        let text = format!("call refused: the session has {limit} {what}, the limit {name}");
         Failure::new(Code::Overloaded, text)
     }
 }

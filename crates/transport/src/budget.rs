@@ -148,6 +148,14 @@ impl Budget {
         Ok(held)
     }
 
+    /// Takes an amount of any size for no holder, if the total is below `total_max`. Takes no lock.
+    #[must_use]
+    pub fn take_below(self: &Arc<Self>, total_max: usize, amount: usize) -> Option<Held> {
+        let add = |total| (total < total_max).then(|| total + amount);
+        self.total.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Held { budget: self.clone(), amount, counts: Vec::new() })
+    }
+
     fn check_in(
         &self,
         counts: &Counts,

@@ -194,6 +194,22 @@ fn released_about_quotas(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             PreconditionFailed,
             "user NAME would have 9 partitions, limit for this user 8",
         ),
+        (
+            WatchShare { details: name },
+            Overloaded,
+            "watch refused: NAME on this node, which is the share of one user",
+        ),
+        (
+            LongWatchShare { details: name, weight: 39 },
+            Overloaded,
+            "watch refused: NAME on this node, which is the share of one user; this watch of long \
+             keys counts as 39",
+        ),
+        (
+            WaitShare { details: name },
+            Overloaded,
+            "call refused: NAME on this node, which is the share of one user",
+        ),
     ]
 }
 
@@ -229,7 +245,8 @@ fn the_names_under_which_refusals_are_sent_stay() {
         UserNotFound RoleNameEmpty RoleExists RoleNotFound RoleNotGranted PermissionNotGranted \
         NoRootUser NoRootRole RootRequired ReservedKeyspace EmptyPermission InvalidImport \
         AuthNotEnabled LoginFailed CertificateRequired InvalidToken ByteQuota HistoryQuota \
-        RateQuota WritesSlowed LeaseShare RangeTooLarge ShardShare";
+        RateQuota WritesSlowed LeaseShare RangeTooLarge ShardShare WatchShare LongWatchShare \
+        WaitShare";
     assert_eq!(names.join(" "), sent);
 }
 

@@ -17,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use atoll_api::refusal::{DEADLINE_PASSED, Refusal};
+use atoll_api::refusal::{DEADLINE_PASSED, Refusal, is_beyond_share};
 use atoll_api::{Command, CommandId, LockOp, Op, Place};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
@@ -27,9 +27,6 @@ use crate::descriptor::Protocol;
 use crate::leaderless::LeaderlessOp;
 use crate::request::RequestBody;
 use crate::retry::{Attempts, Decision, Repeatable, RetryBudget, RetryPolicy, Target};
-
-/// How a node ends its refusal of an item beyond a user's share.
-pub const BEYOND_SHARE: &str = "on this node, which is the share of one user";
 
 /// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
 /// unnoticed.
@@ -398,12 +395,6 @@ impl Next {
     fn end(failure: Failure) -> Self {
         Self { end: Some(failure), ..Self::AT_ONCE }
     }
-}
-
-/// Whether a node has refused a watch or a waiting call because its user has its share.
-#[must_use]
-pub fn is_beyond_share(failure: &Failure) -> bool {
-    failure.code == Code::Overloaded && failure.message.contains(BEYOND_SHARE)
 }
 
 /// The failure of a transaction whose keys have to be divided again.

@@ -181,7 +181,7 @@ fn deadline_keeps_the_cause_of_the_refusal_before_it() {
 
 #[test]
 fn call_of_a_gateway_ends_at_a_share_unless_it_may_have_started() {
-    let refusal = Failure::new(Code::Overloaded, format!("call refused: {BEYOND_SHARE}"));
+    let refusal = Failure::from(Refusal::WaitShare { details: "user app has 9 waiting calls" });
     for (mut case, ends) in [(Case::new(Kind::Lock), true), (Case::lost(Kind::Lock), false)] {
         case.call.end_at_quota();
         let next = case.call.on_failure(refusal.clone(), LOCK_ATTEMPT_TIMEOUT, &mut case.retries);

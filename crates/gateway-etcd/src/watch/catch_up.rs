@@ -1,8 +1,10 @@
 //! A watch that reads history into its stream's outbox, and joins the feed once it has caught up.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_api::KeyEnd;
+use atoll_api::refusal::is_beyond_share;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Keys, Watch, WatchResponse};
 use atoll_gateway::etcd::refusal::refused;
@@ -15,6 +17,9 @@ use tokio::time::Instant;
 use super::super::CallContext;
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
 use super::outbox::StreamClosed;
+
+/// The pause of an established watch whose user has its share. Thousands of them may wait.
+const RESUME_PAUSE: Duration = Duration::from_millis(500);
 
 /// Starts the underlying watch, from a revision or from now.
 pub(super) async fn start(
@@ -84,16 +89,17 @@ pub(super) struct CatchUpWatch {
 }
 
 impl CatchUpWatch {
-    /// Resumes at revision `next`.
+    /// Resumes at revision `next`. The watch is established, so it waits for its user's share.
     pub(super) async fn resume(self, next: Revision) {
         // Each watch would read megabytes of history ahead of a client that takes nothing.
-        if self.params.outbox.wait_for_capacity().await.is_err() {
-            return self.params.position.over();
+        while self.params.outbox.wait_for_capacity().await.is_ok() {
+            match start(&self.call, &self.params, Some(next)).await {
+                Ok(watch) => return self.run(watch).await,
+                Err(failure) if is_beyond_share(&failure) => tokio::time::sleep(RESUME_PAUSE).await,
+                Err(failure) => return self.end(&failure).await,
+            }
         }
-        match start(&self.call, &self.params, Some(next)).await {
-            Ok(watch) => self.run(watch).await,
-            Err(failure) => self.end(&failure).await,
-        }
+        self.params.position.over();
     }
 
     pub(super) async fn run(mut self, mut watch: Watch) {

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::KeyEnd;
+use atoll_api::refusal::is_beyond_share;
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::observer::CallMemory;
 use atoll_cluster::auth::Action;
-use atoll_cluster::call::is_beyond_share;
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::refusal::{self, refused};
@@ -410,6 +410,10 @@ impl Watches {
 
     /// As in etcd, a watch on a compacted revision is created and then cancelled.
     async fn not_started(&self, watch_id: i64, failure: &Failure) -> Result<(), StreamClosed> {
+        if is_beyond_share(failure) {
+            // etcd's "too many requests" would not name the user and its count.
+            return self.refuse(watch_id, failure.message.clone()).await;
+        }
         if failure.code != Code::Compacted {
             return self.refuse(watch_id, refused(failure).message().to_owned()).await;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{ClusterFormat, Failure, Feature};
+use atoll_base::{ClusterFormat, Code, Failure, Feature};
 use atoll_client::Stream;
 use atoll_client::pull::{
     Activity, PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
@@ -97,7 +97,12 @@ impl Consumer {
     /// it is known to have changed.
     pub(super) async fn changed(self, seen: Seen, until: Instant) -> bool {
         let select = Select::Consumer(self.name);
-        matches!(self.stream.scan(select, seen.next, 0, Some(seen), until).await, Ok(Some(_)))
+        let scanned = self.stream.scan(select, seen.next, 0, Some(seen), until).await;
+        // If there is no room for a waiting call, the dispatcher would read again without a pause.
+        if scanned.as_ref().is_err_and(|failure| failure.code == Code::Overloaded) {
+            tokio::time::sleep_until(until).await;
+        }
+        matches!(scanned, Ok(Some(_)))
     }
 
     /// Counts its pending messages from an offset on. Returns `None` if scans have to count them.

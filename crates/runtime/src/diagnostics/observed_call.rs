@@ -14,7 +14,7 @@ use super::clients::Api;
 use super::record::{Record, Work, note_leases, on_request};
 use super::state::{Diagnostics, Requester};
 use crate::mutex::lock;
-use crate::shares::{CallerMemory, Recipient, Resource, ResponseMemory};
+use crate::shares::{CallerMemory, Holder, Recipient, Resource, ResponseMemory};
 
 /// What one record of a call covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,7 +146,17 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 
 fn recipient(requester: &Requester, shard: Option<ShardId>) -> Recipient {
     let keyspace = shard.and_then(|shard| requester.diagnostics.keyspace_of(shard));
-    Recipient { caller: requester.holder, keyspace }
+    Recipient { keyspace, ..requester.recipient() }
+}
+
+impl Requester {
+    /// Whose shares its responses count against, apart from their keyspace.
+    #[must_use]
+    pub fn recipient(&self) -> Recipient {
+        let is_user = matches!(self.holder, Holder::User(_));
+        let connection = is_user.then_some(Holder::Connection(self.connection.number));
+        Recipient { caller: self.holder, connection, keyspace: None }
+    }
 }
 
 /// For the tasks that a call leaves behind. It only counts their watches and waiting calls.

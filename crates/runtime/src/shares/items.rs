@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{KeyEnd, UserHash};
 use atoll_base::{Code, Failure, Retry, ShardId};
 use atoll_cluster::RequestBody;
-use atoll_cluster::call::BEYOND_SHARE;
 use atoll_cluster::description::RequestKeys;
 use atoll_transport::budget::{Budget, Fraction, Held, Holder};
 
@@ -24,8 +24,8 @@ pub const VIEWS_MAX: usize = 128;
 pub const DISPATCHERS_MAX: usize = 10_000;
 /// Limit on JetStream's pull requests on one node.
 pub const PULLS_MAX: usize = 100_000;
-/// What the users' [`Resource::GatewayCalls`] share. A node passes as many waiting calls on to each
-/// node, so that one user's calls leave places to the others.
+/// What the users' [`Resource::GatewayCalls`] share. It is also the limit of the waiting calls that a
+/// node passes on to another. A `Read` is one open call, but has a waiting call for each partition.
 pub const GATEWAY_CALLS_MAX: usize = 100_000;
 /// A shard admits 16 MiB of the keys of watches whose keys are longer than this, and as many of the
 /// names of such observers.
@@ -83,23 +83,35 @@ impl Resource {
     }
 
     fn refusal(self, name: Option<&str>, own: usize, weight: usize) -> Failure {
-        let (item, items) = match self {
-            Self::Watches(shard) => ("watch", format!("watches of shard {shard}")),
+        let items = match self {
+            Self::Watches(shard) => format!("watches of shard {shard}"),
             Self::LockWaits(shard) | Self::MessageWaits(shard) => {
-                ("call", format!("waiting calls of shard {shard}"))
+                format!("waiting calls of shard {shard}")
             }
-            Self::GatewayCalls => ("call", "open calls that may wait".to_owned()),
-            Self::Views => ("watch", "watches in the console".to_owned()),
-            Self::Dispatchers => ("consumer", "consumers in use".to_owned()),
-            Self::Pulls => ("pull request", "pull requests".to_owned()),
+            Self::GatewayCalls => "open calls that may wait".to_owned(),
+            Self::Views => "watches in the console".to_owned(),
+            Self::Dispatchers => "consumers in use".to_owned(),
+            Self::Pulls => "pull requests".to_owned(),
         };
         let user = name.map_or("its user".to_owned(), |name| format!("user {name}"));
-        let note = match weight {
-            1 => String::new(),
-            _ => format!("; this watch of long keys counts as {weight}"),
+        let details = &format!("{user} has {own} {items}");
+        let of_jetstream = |item| {
+            let text =
+                format!("{item} refused: {details} on this node, which is the share of one user");
+            Failure::new(Code::Overloaded, text)
         };
-        let text = format!("{item} refused: {user} has {own} {items} {BEYOND_SHARE}{note}");
-        Failure { retry: RETRY, ..Failure::new(Code::Overloaded, text) }
+        let failure = match self {
+            Self::Watches(_) | Self::Views if weight == 1 => Refusal::WatchShare { details }.into(),
+            Self::Watches(_) | Self::Views => {
+                Refusal::LongWatchShare { details, weight: weight as u64 }.into()
+            }
+            Self::LockWaits(_) | Self::MessageWaits(_) | Self::GatewayCalls => {
+                Refusal::WaitShare { details }.into()
+            }
+            Self::Dispatchers => of_jetstream("consumer"),
+            Self::Pulls => of_jetstream("pull request"),
+        };
+        Failure { retry: RETRY, ..failure }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Half of the memory is reserved: an eighth for each [`Pool`], and one for small requests. A call may
 //! need a session of another node, so without that two busy nodes would block each other. A request
-//! in its reserve counts for no holder, so a node with little load takes no lock.
+//! in its reserve counts for no holder, so a node with little load takes no lock. A reserve that is not
+//! used up takes a request of any size, so that the largest ones fit into any setting.
 //!
 //! The other half is common. A request there needs a share of what its kind may have, and a share of
 //! the whole. Without the second, one user could fill it with requests of several kinds.
@@ -35,11 +36,9 @@ pub enum Pool {
 pub struct RequestBudget {
     pools: [Kind; 3],
     small: Kind,
-    /// NATS messages while they arrive. They can wait, so they need no reserve.
-    nats: Kind,
+    /// What NATS messages may have of the common half while they arrive.
+    nats_part: Arc<Budget>,
     common: Arc<Budget>,
-    /// A larger request counts as this much, so that it fits however small the setting is.
-    counted_bytes_max: usize,
     message_bytes_max: usize,
     rejected: Counter,
 }
@@ -64,17 +63,13 @@ impl RequestBudget {
 
     /// Creates a budget of `bytes_max`, which counts its refusals in `rejected`.
     pub fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
-        let eighth = bytes_max / 8;
-        let kind = |reserve_bytes| Kind {
-            reserve: Arc::new(Budget::new(reserve_bytes)),
-            part: Arc::new(Budget::with_fraction(bytes_max / 16 * 7, Fraction::Half)),
-        };
+        let part = || Arc::new(Budget::with_fraction(bytes_max / 16 * 7, Fraction::Half));
+        let kind = || Kind { reserve: Arc::new(Budget::new(bytes_max / 8)), part: part() };
         Self {
-            pools: std::array::from_fn(|_| kind(eighth)),
-            small: kind(eighth),
-            nats: kind(0),
+            pools: std::array::from_fn(|_| kind()),
+            small: kind(),
+            nats_part: part(),
             common: Arc::new(Budget::new(bytes_max / 2)),
-            counted_bytes_max: eighth,
             message_bytes_max,
             rejected,
         }
@@ -99,33 +94,44 @@ impl RequestBudget {
         keyspace: impl FnOnce() -> Option<Holder>,
     ) -> Result<Reservation, Failure> {
         let kind = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.pools[pool as usize] };
-        let counted = bytes.min(self.counted_bytes_max);
-        if kind.reserve.total() + counted <= kind.reserve.limit() {
-            let of_kind = Held::new(kind.reserve.clone(), counted);
+        if let Some(of_kind) = kind.reserve.take_below(kind.reserve.limit(), bytes) {
             return Ok(Reservation { of_kind, _of_common: None });
         }
-        self.take_common(kind, counted, caller, keyspace()).map_err(|it| self.refusal(bytes, it))
+        self.take_common(&kind.part, bytes, caller, keyspace())
+            .map_err(|it| self.refusal(bytes, it))
     }
 
     /// Waits until the bytes of a NATS message can be reserved. Cancel safe: yes.
     pub async fn wait_for(&self, bytes: usize, caller: Holder) -> Reservation {
-        let counted = self.bytes_of_message(bytes).min(self.counted_bytes_max);
+        let bytes = self.bytes_of_message(bytes);
         loop {
-            match self.take_common(&self.nats, counted, caller, None) {
+            if let Some(of_kind) = self.borrow_reserve(bytes) {
+                return Reservation { of_kind, _of_common: None };
+            }
+            match self.take_common(&self.nats_part, bytes, caller, None) {
                 Ok(reservation) => return reservation,
                 Err(_) => tokio::time::sleep(RETRY_AFTER).await,
             }
         }
     }
 
+    /// NATS messages may use the first half of two reserves, so that other kinds of request can't
+    /// stall them by filling the common half. They never take more from small requests.
+    fn borrow_reserve(&self, bytes: usize) -> Option<Held> {
+        let calls = &self.pools[Pool::Calls as usize].reserve;
+        let half = calls.limit() / 2;
+        let of_small = || self.small.reserve.take_below((half + 1).checked_sub(bytes)?, bytes);
+        calls.take_below(half, bytes).or_else(of_small)
+    }
+
     fn take_common(
         &self,
-        kind: &Kind,
+        part: &Arc<Budget>,
         bytes: usize,
         caller: Holder,
         keyspace: Option<Holder>,
     ) -> Result<Reservation, Share> {
-        let of_kind = kind.part.take(caller, keyspace, bytes)?;
+        let of_kind = part.take(caller, keyspace, bytes)?;
         let of_common = self.common.take(caller, keyspace, bytes)?;
         Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) })
     }
@@ -202,8 +208,11 @@ mod tests {
         while let Ok(next) = wait(held.len() as u64).await {
             held.push(next);
         }
-        assert_eq!(held.len(), 55);
-        assert_eq!(fill(&budget, Pool::Calls, MIB, Holder::Connection(100)).len(), 32 + 16);
+        assert_eq!(held.len(), 8 + 8 + 55);
+        assert_eq!(fill(&budget, Pool::Calls, MIB, Holder::Connection(100)).len(), 16 + 16);
+        let _calls = fill(&budget, Pool::Calls, MIB, Holder::Rest);
+        let small = fill(&budget, Pool::Calls, SMALL_BYTES_MAX, Holder::Rest);
+        assert_eq!(small.len() * SMALL_BYTES_MAX, 16 * MIB);
         drop(held);
         assert!(wait(1).await.is_ok());
     }
@@ -213,6 +222,19 @@ mod tests {
         let budget = RequestBudget::new(4 * MIB, 16 * MIB, Counter::default());
         let caller = Holder::Connection(1);
         assert!(tokio::time::timeout(RETRY_AFTER, budget.wait_for(2 * MIB, caller)).await.is_ok());
-        assert_eq!(fill(&budget, Pool::Calls, 16 * MIB, caller).len(), 2);
+        assert_eq!(fill(&budget, Pool::Calls, 16 * MIB, caller).len(), 1);
+    }
+
+    #[test]
+    fn large_requests_count_with_all_their_bytes() {
+        let admitted = |setting, bytes, caller| {
+            let budget = RequestBudget::new(setting, 16 * MIB, Counter::default());
+            fill(&budget, Pool::Streams, bytes, caller).len()
+        };
+        let connection = Holder::Connection(1);
+        assert_eq!(admitted(256 * MIB, 96 * MIB, connection), 1);
+        assert_eq!(admitted(64 * MIB, 16 * MIB, connection), 1);
+        assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 2);
+        assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 3);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A request of a few bytes can have a response of megabytes, and a caller may send thousands
 //! without reading any. So responses count, encoded or not, in one [`Budget`] for the process.
-//! Their size is known late, and they grow when they are encoded. So a caller's reads stop well
-//! within its share, which also leaves room for the replies to its commands.
+//! Their size is known late, and they grow when they are encoded. So the share of a user or a
+//! connection is much smaller than the budget's own, and applies only while memory is scarce.
 //!
 //! Memory is checked where data enters a call, and never between there and the socket. So a client
 //! that reads always frees memory. Refused events and deliveries are read again from their shard.
@@ -21,15 +21,19 @@ use bytes::Bytes;
 const BYTES_MAX: usize = 384 << 20;
 /// Up to this total, responses count for no holder, so that a node with little load takes no lock.
 const PLENTIFUL_BYTES: usize = 24 << 20;
-/// A caller's reads are refused once it holds what the others leave, divided by this. Its replies are
-/// dropped at twice that, which leaves room for a large range of etcd's API.
-const READS_DIVISOR: usize = 3;
-/// Its streams stop reading ahead earlier, so that those that stall leave room for the others.
-const READ_AHEAD_DIVISOR: usize = 9;
+/// From this total on, the reads of a caller that has its share are refused.
+const SCARCE_BYTES: usize = 128 << 20;
+/// From this total on, its replies are dropped too. That leaves room for a large range of etcd's API.
+const REPLIES_SCARCE_BYTES: usize = 256 << 20;
+/// A user's or a connection's share is what the others leave, divided by this. It is small, so that
+/// ten stalled connections leave room for another.
+const USER_DIVISOR: usize = 5;
+const CONNECTION_DIVISOR: usize = 9;
 /// Smaller responses are limited by the number of calls in flight alone, and are never refused.
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 /// Smaller responses are refused only for what their own caller holds, and not below `OWN_BYTES_MIN`.
 const LARGE_BYTES_MIN: usize = 16 << 10;
+/// The smallest share, so that a caller that reads its responses keeps a few in flight.
 const OWN_BYTES_MIN: usize = 2 << 20;
 /// The advice beyond a share. Each retry reads the data again, and uses up the budget for retries.
 const SHARE_RETRY: Retry = Retry::After(Duration::from_millis(500));
@@ -59,13 +63,15 @@ pub struct CallerMemory {
     /// Counted apart, so that watches get no read of their caller refused.
     event_bytes: AtomicUsize,
     /// Set if all of them are for one client.
-    pub holder: OnceLock<Holder>,
+    pub recipient: OnceLock<Recipient>,
 }
 
 /// Whose shares a response counts against, as far as that is known.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Debug)]
 pub struct Recipient {
     pub(crate) caller: Holder,
+    /// Set if the caller is a user, whose other connections need room too.
+    pub(crate) connection: Option<Holder>,
     pub(crate) keyspace: Option<Holder>,
 }
 
@@ -79,7 +85,7 @@ impl ResponseMemory {
     /// Whether so much is held that a caller may have reached its share.
     #[must_use]
     pub fn is_scarce() -> bool {
-        RESPONSES.total() >= BYTES_MAX / READS_DIVISOR
+        RESPONSES.total() >= SCARCE_BYTES
     }
 
     /// Whether so little is held that these bytes would count for no holder.
@@ -126,15 +132,14 @@ impl ResponseMemory {
         bytes: usize,
         caller: &CallerMemory,
     ) -> Result<(), Failure> {
-        let holder = caller.holder.get().copied().unwrap_or_default();
-        let recipient = Recipient { caller: holder, keyspace: None };
+        let recipient = caller.recipient.get().copied().unwrap_or_default();
         let check_queue = |count: &AtomicUsize, limit: usize| {
             let held = count.load(Relaxed);
             let is_full = bytes >= LARGE_BYTES_MIN && held >= limit;
             if is_full { Err(failure(body, held, limit, Holder::Rest)) } else { Ok(()) }
         };
         match body {
-            ResponseBody::Watch(_) if holder == Holder::Rest => {
+            ResponseBody::Watch(_) if recipient.caller == Holder::Rest => {
                 check_queue(&caller.event_bytes, GATEWAY_EVENT_BYTES_MAX)?;
                 caller.event_bytes.fetch_add(bytes, Relaxed);
                 self.event_bytes += bytes;
@@ -181,7 +186,7 @@ impl ResponseMemory {
             None => self.held.insert(Held::new(&RESPONSES, bytes)),
         };
         if !held.has_holder() && !Self::is_plentiful(0) {
-            for holder in [recipient.caller].into_iter().chain(recipient.keyspace) {
+            for holder in recipient.callers().chain(recipient.keyspace) {
                 held.add_holder(holder);
             }
         }
@@ -213,17 +218,16 @@ impl Recipient {
         if !ResponseMemory::is_scarce() {
             return None;
         }
-        let bytes = body.size() as usize;
-        let checked = match body {
-            ResponseBody::Command(_) => self.check_reply(bytes),
-            _ => self.check_read(bytes),
-        };
-        Some(failure(body, RESPONSES.total(), BYTES_MAX, checked.err()?))
+        if matches!(body, ResponseBody::Command(_)) && RESPONSES.total() < REPLIES_SCARCE_BYTES {
+            return None;
+        }
+        let holder = self.check(body.size() as usize).err()?;
+        Some(failure(body, RESPONSES.total(), BYTES_MAX, holder))
     }
 
     /// Whether a read of this size would be admitted.
     pub(crate) fn has_room(self, bytes: usize) -> bool {
-        !ResponseMemory::is_scarce() || self.check_read(bytes).is_ok()
+        !ResponseMemory::is_scarce() || self.check(bytes).is_ok()
     }
 
     /// Whether a stream may get more before its client has read what it holds.
@@ -232,37 +236,36 @@ impl Recipient {
         if of_stream < READ_AHEAD_BYTES_MIN {
             return true;
         }
-        let Share { own, left, .. } = RESPONSES.share(self.caller);
-        of_stream < left.saturating_sub(own) / 128 && own < left / READ_AHEAD_DIVISOR
+        let free = BYTES_MAX.saturating_sub(RESPONSES.total());
+        of_stream < free / 128 && !self.callers().any(has_its_share)
     }
 
-    fn check_read(self, bytes: usize) -> Result<(), Holder> {
-        check_part(self.check(bytes)?, 1)
+    fn callers(self) -> impl Iterator<Item = Holder> {
+        [self.caller].into_iter().chain(self.connection)
     }
 
-    fn check_reply(self, bytes: usize) -> Result<(), Holder> {
-        check_part(self.check(bytes)?, 2)
-    }
-
-    /// Returns the caller's share, unless the response is exempt. The error is the holder whose
-    /// share it would exceed.
-    fn check(self, bytes: usize) -> Result<Option<Share>, Holder> {
+    /// The error is the holder whose share the response would exceed.
+    fn check(self, bytes: usize) -> Result<(), Holder> {
         let is_small = bytes < LARGE_BYTES_MIN;
         let holds_little =
             || self.caller == Holder::Rest || RESPONSES.share(self.caller).own < OWN_BYTES_MIN;
         if !ResponseMemory::is_counted(bytes) || (is_small && holds_little()) {
-            return Ok(None);
+            return Ok(());
         }
         let keyspace = self.keyspace.filter(|_| !is_small);
-        RESPONSES.check(self.caller, keyspace, bytes).map(Some).map_err(|share| share.holder)
+        RESPONSES.check(self.caller, keyspace, bytes).map_err(|share| share.holder)?;
+        self.callers().find(|it| has_its_share(*it)).map_or(Ok(()), Err)
     }
 }
 
-/// Fails if a caller holds so many thirds of what the others leave.
-fn check_part(share: Option<Share>, thirds: usize) -> Result<(), Holder> {
-    let is_used_up =
-        |it: &Share| it.holder != Holder::Rest && it.own >= it.left / READS_DIVISOR * thirds;
-    share.filter(is_used_up).map_or(Ok(()), |share| Err(share.holder))
+fn has_its_share(caller: Holder) -> bool {
+    let divisor = match caller {
+        Holder::User(_) => USER_DIVISOR,
+        Holder::Connection(_) => CONNECTION_DIVISOR,
+        Holder::Keyspace(_) | Holder::Rest => return false,
+    };
+    let Share { own, left, .. } = RESPONSES.share(caller);
+    own > (left / divisor).max(OWN_BYTES_MIN)
 }
 
 /// Returns the failure for a response beyond the share of `holder`. A command can't be refused, since

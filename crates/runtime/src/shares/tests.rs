@@ -90,7 +90,8 @@ impl Node {
             }
             Load::Nats => Box::new(self.requests.wait_for(2 * MIB, caller).now_or_never()?),
             Load::Responses(keyspaces) => {
-                let recipient = Recipient { caller, keyspace: keyspaces.of_request(number) };
+                let recipient =
+                    Recipient { caller, connection: None, keyspace: keyspaces.of_request(number) };
                 Box::new(recipient.has_room(MIB).then(|| recipient.count(MIB))?)
             }
         })
@@ -105,6 +106,7 @@ async fn first_and_second_user_get_at_least_what_release_0_4_0_gave_them() {
     const SESSIONS: &[Pool] = &[Pool::Sessions];
     const STREAMS: &[Pool] = &[Pool::Streams];
     const BOTH: &[Pool] = &[Pool::Calls, Pool::Sessions];
+    const NO_CALLS: &[Pool] = &[Pool::Sessions, Pool::Streams];
     const ALL: &[Pool] = &[Pool::Calls, Pool::Sessions, Pool::Streams];
     let of_items = |resource, first, second| (Items(resource), first, Items(resource), second);
     // The first user's load and amount, and then those of the second. A first user of items could
@@ -131,7 +133,9 @@ async fn first_and_second_user_get_at_least_what_release_0_4_0_gave_them() {
         (Large(ALL, Many), 209, Large(CALLS, One("b")), 8),
         (Small(One("a")), 64, Small(One("b")), 16),
         (Small(Many), 76, Small(Many), 15),
+        (Large(NO_CALLS, Many), 144, Nats, 32),
         (Nats, 40, Nats, 8),
+        (Nats, 40, Small(One("a")), 56),
         (Nats, 40, Large(CALLS, One("a")), 32),
         (Responses(One("a")), 128, Responses(One("a")), 52),
         (Responses(One("a")), 128, Responses(One("b")), 52),
@@ -147,4 +151,38 @@ async fn first_and_second_user_get_at_least_what_release_0_4_0_gave_them() {
             "{second_load:?} beside {first_load:?}: {second}, was {second_min}"
         );
     }
+}
+
+#[tokio::test]
+async fn nats_messages_arrive_while_other_kinds_fill_the_common_memory() {
+    let mut node = Node::new();
+    for user in 1..100 {
+        node.fill(user, Load::Large(&[Pool::Sessions, Pool::Streams], Keyspaces::Many));
+    }
+    assert_eq!(node.fill(100, Load::Nats), 32);
+}
+
+#[test]
+fn stalled_callers_leave_room_for_a_large_read_of_their_keyspace() {
+    const BYTES: usize = 8 * MIB;
+    let user = |number| Holder::User(UserHash(number));
+    let connection = |number| Holder::Connection(u64::from(number));
+    let keyspace = Some(Holder::keyspace("a"));
+    let without_users = |n| Recipient { caller: connection(n), connection: None, keyspace };
+    let with_one_connection =
+        |n| Recipient { caller: user(n), connection: Some(connection(n)), keyspace };
+    let with_many_connections = |n| Recipient { caller: user(n), connection: None, keyspace };
+    let leave_room = |stalled, recipient: &dyn Fn(u32) -> Recipient| {
+        let mut unread = Vec::new();
+        for caller in (0..stalled).map(recipient) {
+            while caller.has_room(BYTES) {
+                unread.push(caller.count(BYTES));
+            }
+        }
+        recipient(stalled).has_room(BYTES)
+    };
+    let _alone = lock(&USES_RESPONSES);
+    assert!(leave_room(10, &without_users));
+    assert!(leave_room(10, &with_one_connection));
+    assert!(leave_room(6, &with_many_connections));
 }

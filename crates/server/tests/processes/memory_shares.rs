@@ -217,7 +217,7 @@ async fn small_unread_responses_count_against_their_connection() {
     keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
     let get = |key: &'static str| pb::GetRequest { key: key.into(), ..Default::default() };
 
-    // With 120 MiB of large responses, about 1,300 small ones use up the share.
+    // With 120 MiB of large responses, about 550 small ones use up the share.
     let connection = Stalled::connect(&cluster).await;
     let mut unread = Vec::new();
     for _ in 0..15 {

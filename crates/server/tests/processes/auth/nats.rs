@@ -3,8 +3,15 @@
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::TcpStream;
 
+use atoll_client::NodeId;
+use atoll_cluster::{MessagesQuery, ReadFrom, RequestBody, StreamQuery};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde_json::json;
+
 use super::*;
 use crate::harness::Ports;
+use crate::jetstream::Nats;
 
 pub(crate) const VIOLATION: &str = "-ERR 'Authorization Violation'";
 
@@ -116,4 +123,44 @@ async fn nats_client_that_reads_no_responses_is_disconnected() {
     // Each of these gets a longer response, so 100 MB of them overflow all buffers.
     let messages = format!("PUB {}. 0\r\n\r\n", "a".repeat(190)).repeat(5000);
     assert!((0..100).any(|_| client.write_all(messages.as_bytes()).is_err()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_pauses_between_reads_while_its_user_has_its_share_of_waiting_calls() {
+    const SHARE: usize = 16_384;
+    let mut ports = Ports::new();
+    let (cluster, address, root) = start(&mut ports).await;
+    let (start, end) = ("".into(), KeyEnd::ToEnd);
+    let all = Permission { keyspace: "default".into(), start, end, action: Action::ReadWrite };
+    grant_guest(&root, all).await;
+    let mut admin = Nats::connect(&address, "root").await;
+    admin.add_stream("S", json!({})).await;
+    admin.add_consumer("S.c", json!({})).await;
+
+    // One connection has no room for a call beyond the share.
+    let shard = root.describe_keyspace("default").await.unwrap().shards[0].shard;
+    let clients = [log_in(&cluster, "guest").await, log_in(&cluster, "guest").await];
+    let wait = |client| {
+        let (stream, from) = ("S".into(), ReadFrom::End);
+        let query = MessagesQuery { stream, birth: None, from, limit: 1, waits: true };
+        let body = RequestBody::Stream(StreamQuery::Messages(query));
+        Client::ask_node(client, NodeId(1), shard, body, LONG)
+    };
+    let mut waiting: FuturesUnordered<_> =
+        clients.iter().cycle().take(SHARE + 1).map(wait).collect();
+    let refusal = waiting.next().await.unwrap().unwrap_err();
+    assert!(refusal.message.contains("has 16384 waiting calls"), "{refusal}");
+
+    let requests = || {
+        let metrics = crate::harness::http_get(&cluster.http_address(1), "/metrics").unwrap().1;
+        let line = metrics.lines().find_map(|it| it.strip_prefix("atoll_requests_total "));
+        line.unwrap().parse::<u64>().unwrap()
+    };
+    let mut guest = Nats::connect(&address, "guest").await;
+    let before = requests();
+    // The pull request outlasts one round of five seconds.
+    let received = guest.pull("S.c", json!({ "expires": 6_000_000_000_u64 })).await;
+    assert_eq!(received[0].status(), Some("408"));
+    let made = requests() - before;
+    assert!(made < 100, "{made} requests");
 }

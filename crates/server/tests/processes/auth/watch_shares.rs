@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use atoll_client::{Action, KeyEnd, Keys, KeyspaceSpec, Permission};
+use atoll_client::{Action, Client, KeyEnd, Keys, KeyspaceSpec, Permission, Watch};
 use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
+use atoll_transport::stub::etcdserverpb::watch_client::WatchClient;
 use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_transport::stub::v3lockpb::lock_client::LockClient;
-use atoll_wire::etcd::etcdserverpb::LeaseGrantRequest;
+use atoll_wire::etcd::etcdserverpb::watch_request::RequestUnion;
+use atoll_wire::etcd::etcdserverpb::{LeaseGrantRequest, WatchCreateRequest, WatchRequest};
 use atoll_wire::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use tonic::{Code, Status};
 
 use super::grpc::Caller;
@@ -85,16 +88,14 @@ async fn lock_over_etcd(caller: &Caller) -> Result<Bytes, Status> {
     Ok(LockClient::new(caller.channel.clone()).lock(lock).await?.into_inner().key)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queue_of_an_etcd_lock_counts_as_a_watch_of_each_user_who_waits() {
-    let cluster = Cluster::start(3, &[]).await;
-    let root = enable(&cluster).await;
+/// Creates the keyspace `etcd`, and returns the watches that fill the share of `guest` in it.
+async fn fill_share_of_guest(cluster: &Cluster, root: &Client) -> Vec<Watch> {
     let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::new("etcd") };
-    root.create_keyspace(&spec).await.unwrap();
+    root.create_keyspace(&spec).await.expect("a new keyspace");
     let (start, end) = ("".into(), KeyEnd::ToEnd);
     let all = Permission { keyspace: "etcd".into(), start, end, action: Action::ReadWrite };
-    grant_guest(&root, all).await;
-    let keys = log_in(&cluster, "guest").await.keyspace("etcd");
+    grant_guest(root, all).await;
+    let keys = log_in(cluster, "guest").await.keyspace("etcd");
     let mut watches = Vec::new();
     for (count, key) in [(256, "k".repeat(KEY_BYTES)), (16, "short".to_owned())] {
         for _ in 0..count {
@@ -103,6 +104,54 @@ async fn queue_of_an_etcd_lock_counts_as_a_watch_of_each_user_who_waits() {
             watches.push(eventually("the node knows the permission", LONG, watch).await);
         }
     }
+    watches
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn share_refuses_a_new_etcd_watch_and_delays_an_established_one() {
+    const PUTS: usize = 24;
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let watches = fill_share_of_guest(&cluster, &root).await;
+    let watch = async |fragment| {
+        let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
+        let create = WatchCreateRequest { key: "big".into(), fragment, ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = guest.request(stream::iter([create]).chain(stream::pending()));
+        let mut client = WatchClient::new(guest.channel.clone());
+        let mut responses = client.watch(requests).await.unwrap().into_inner();
+        let first = within("the first response", LONG, responses.message()).await;
+        (first.unwrap().unwrap(), responses)
+    };
+
+    // This watch is not read for now, so it falls behind the feed and needs a place of its own.
+    let (created, mut responses) = watch(false).await;
+    assert!(!created.canceled, "{created:?}");
+    for _ in 0..PUTS {
+        root.keyspace("etcd").put("big", vec![7; 1 << 20]).await.unwrap();
+    }
+    let read_all = async {
+        let mut events = 0;
+        while events < PUTS {
+            let response = responses.message().await.unwrap().unwrap();
+            assert!(!response.canceled, "{}", response.cancel_reason);
+            events += response.events.len();
+        }
+    };
+    // A watch with fragments needs such a place at once, and waits five seconds for it.
+    let refuse_and_free = async {
+        let reason = watch(true).await.0.cancel_reason;
+        assert!(reason.starts_with("watch refused: user guest has 10000 watches"), "{reason}");
+        drop(watches);
+    };
+    within("all events arrive", LONG, async { tokio::join!(read_all, refuse_and_free) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_of_an_etcd_lock_counts_as_a_watch_of_each_user_who_waits() {
+    let cluster = Cluster::start(3, &[]).await;
+    let root = enable(&cluster).await;
+    let _watches = fill_share_of_guest(&cluster, &root).await;
 
     // Two of the nodes pass the watch of the queue on to the third.
     for node in 1..=3 {
