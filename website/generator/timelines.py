@@ -18,7 +18,10 @@ from . import ROOT, source
 MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
 ROW_PIXELS = 34
 BAND_PIXELS = 12
-LEGEND = '<p class="legend">A box is a log entry, and t2 means term 2. The node knows a filled one to be committed.</p>'
+LEGEND = (
+    '<p class="legend">A box is a log entry with its term and command: t2 means term 2. Each leader begins with an '
+    "entry that has no command. A box is filled if its node knows that the entry is committed.</p>"
+)
 
 Message = TypedDict("Message", {"from": str, "to": str, "text": str, "lost": bool})
 
@@ -155,7 +158,7 @@ def step_html(step: Step, number: int, count: int, participants: list[str]) -> s
 def state_html(name: str, state: State) -> str:
     log = " ".join(entry_html(entry) for entry in state["log"])
     role = f'<span class="role {role_class(state)}">{escape(state["role"])}</span>'
-    return f"<b>{escape(name)}</b>{role}<span>{escape(state['text'])} {log}</span>"
+    return f"<b>{escape(name)}</b>{role}<span>{log} {escape(state['text'])}</span>"
 
 
 def entry_html(entry: Entry) -> str:

@@ -108,7 +108,10 @@ impl Group {
             let first: Vec<_> = candidates.iter().cycle().zip(others).collect();
             self.deliver_only(|it| first.contains(&(&it.from, &it.to)));
             self.deliver(|it| is_part_of_election(it, candidates, voters));
-            if !is_behind {
+            // A sole voter wins without a message.
+            if !is_behind
+                || candidates.iter().any(|id| self.core(*id).is_ok_and(|it| it.is_leader()))
+            {
                 break;
             }
         }

@@ -179,6 +179,11 @@ mod tests {
     }
 
     #[test]
+    fn sole_node_elects_itself() {
+        assert_eq!(lines("nodes 1; elect 1; put 1 x=1")[1], "1 leader 1 1 2 2 | t1 t1:x=1 | x=1");
+    }
+
+    #[test]
     fn wrong_step_is_named() {
         for (steps, reason) in [
             ("nodes 8", "step 1, `nodes 8`: `8` is not a number from 1 to 7"),

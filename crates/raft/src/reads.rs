@@ -76,6 +76,8 @@ impl RaftCore {
             atoll_base::cov_mark!("a read was refused because too many wait");
             return self.refuse(t, readers, Some(self.config.id));
         }
+        // Another leader may have replaced this one unnoticed. Unless a lease or an earlier round
+        // rules that out, the reads wait for a round in which a majority confirms this leader.
         let first_pending =
             self.commit < self.term_start && !injected_bug!(self.config, ReadBeforeCommit);
         let is_certain = is_confirmed

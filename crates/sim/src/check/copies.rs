@@ -103,9 +103,12 @@ impl Floors {
         }
         let has = Copies::of(new, |_| true);
         if has.each(floor, Ord::max) != has {
+            let (what, now, earlier) = match has.voters < floor.voters {
+                true => ("copies", has.voters, floor.voters),
+                false => ("votes", has.votes, floor.votes),
+            };
             return Err(format!(
-                "CATALOG-5: keys have {} copies, and had {}; shard {id} has {has:?} after {floor:?}",
-                has.voters, floor.voters
+                "CATALOG-5: keys have {now} {what}, and had {earlier}; they are in shard {id}"
             ));
         }
         Ok(floor)

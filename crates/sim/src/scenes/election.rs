@@ -73,11 +73,11 @@ fn script(safeguard: Safeguard) -> Run {
     }
     stage.step(
         "The other requests arrive, but nodes 3 and 4 have voted. Each candidate has two \
-         votes, so nobody wins.",
+         votes, so both give up.",
         |it| {
             it.sent("node 4", "node 1", "refuses")
                 && it.sent("node 3", "node 2", "refuses")
-                && it.states.iter().all(|node| node.role != "leader")
+                && it.states.iter().all(|node| node.role == "follower")
         },
     );
 

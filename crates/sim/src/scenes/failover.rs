@@ -31,7 +31,7 @@ fn script(safeguard: Safeguard) -> Run {
     let shard = stage.create("x", Protocol::PrimaryBackup, &[4, 5]).shard;
     let mut history = History::default();
     // The first write of a shard brings an entry of the node's own, which is no part of the scene.
-    write(&mut stage, &mut history, shard, 0);
+    write(&mut stage, &mut History::default(), shard, 0);
     stage.take_messages();
 
     write(&mut stage, &mut history, shard, 1);

@@ -9,7 +9,8 @@ pub(super) const SCENE: Scene = Scene {
     name: "lost-map-task",
     title: "The output of a map task is lost",
     safeguard: "A task that can't read the output of a map task has that task run again, \
-                instead of going on without it.",
+                instead of going on without it. This run has Atoll's scheduler and a model of \
+                the workers, which do not report the loss if you remove the safeguard.",
     code: Excerpt {
         path: "crates/cluster/src/job/plan.rs",
         first: "/// Records how the attempt with claim `number` ended",

@@ -146,8 +146,7 @@ impl RaftStage {
             facts.extend(self.group.state(id).iter().map(|(key, it)| format!("{key} = {it}")));
         }
         let log = self.group.log(id).iter().map(|entry| {
-            let command = String::from_utf8_lossy(&entry.payload).into_owned();
-            let text = if command.is_empty() { "empty".to_owned() } else { command };
+            let text = String::from_utf8_lossy(&entry.payload).into_owned();
             LogEntry { term: entry.term, text, is_committed: entry.index <= self.commits[&id] }
         });
         State { log: log.collect(), ..State::new(&name(id), role, &facts) }

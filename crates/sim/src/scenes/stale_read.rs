@@ -10,12 +10,13 @@ use super::step::{Run, Stage};
 pub(super) const SCENE: Scene = Scene {
     name: "stale-read",
     title: "A read on a leader that was replaced",
-    safeguard: "A leader serves a read only after a majority has confirmed that it still leads.",
+    safeguard: "By default, a leader serves a read only after a majority has confirmed that it \
+                still leads.",
     code: Excerpt {
         path: "crates/raft/src/reads.rs",
-        first: "/// Completes the rounds that a quorum has acknowledged",
-        last: "self.serve(t, round.readers",
-        decides: "if !self.is_quorum_of(",
+        first: "// Another leader may have replaced this one unnoticed.",
+        last: "self.start_waiting_reads(t);",
+        decides: "if !first_pending && (is_certain",
     },
     checker: "linearizability",
     property: "a read sees every write that was complete before it began",

@@ -360,7 +360,7 @@ function goToCall() {
 
 // A violation of election safety is shown from the last time that one of its nodes forgot its term.
 function goToViolation() {
-  const isNamed = (it) => it.shard === view.shard && run.summary.includes(it.where);
+  const isNamed = (it) => it.shard === view.shard && new RegExp(`\\b${it.where}\\b`).test(run.summary);
   const fall = run.checker === 'election safety' && falls.findLast(isNamed);
   goTo(run.end, violation, 0.9);
   if (fall && fall.at < view.from) show(fall.at - (run.end - fall.at) / 5, (run.end - fall.at) * 1.3);
