@@ -1,6 +1,7 @@
 //! The initial members of a cluster: `1=host,2=...`, or with ports `1=host:7400/7401/7402,2=...`.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 use atoll_base::{ClusterFormat, Incarnation, NodeId};
@@ -95,8 +96,7 @@ fn member(entry: &str) -> Result<Member, String> {
     let (id, addresses) = entry.split_once('=').ok_or("missing '=' after the node id")?;
     let node = value::number(id.trim(), 1, u64::MAX).map_err(|why| format!("node id: {why}"))?;
     let host = addresses.trim();
-    let is_name = !host.contains([':', '/']) && host.contains(|it: char| !it.is_ascii_digit());
-    if is_name || host.starts_with('[') && host.ends_with(']') {
+    if is_host(host) {
         let [client, peer, http] = DEFAULT_PORTS.map(|port| format!("{host}:{port}"));
         return Ok(Member { node: NodeId(node), client, peer, http, has_default_ports: true });
     }
@@ -110,6 +110,15 @@ fn member(entry: &str) -> Result<Member, String> {
         return Err("there are more than three ports".to_owned());
     }
     Ok(Member { node: NodeId(node), client, peer, http, has_default_ports: false })
+}
+
+/// Whether a text is a host without ports. A lone port is not, nor are entries with a wrong separator.
+fn is_host(text: &str) -> bool {
+    if let Some(address) = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        return address.parse::<Ipv6Addr>().is_ok();
+    }
+    text.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
+        && !text.bytes().all(|it| it.is_ascii_digit())
 }
 
 impl fmt::Display for Bootstrap {

@@ -104,8 +104,8 @@ pub fn load(
 }
 
 /// The settings of a single node in `folder` that serves other machines without TLS. `None` if the
-/// user has given a file, or a setting that only a real node needs: a mistake in such settings must
-/// not open a node to everybody.
+/// user has given a file, a setting that only a real node needs, or a real node's data: a mistake in
+/// its settings must not replace that node with an empty one that is open to everybody.
 pub fn load_trial(
     flags: &ArgMatches,
     environment: impl Fn(&str) -> Option<String>,
@@ -113,7 +113,11 @@ pub fn load_trial(
 ) -> Option<Result<NodeConfig, ConfigError>> {
     let is_given = |name| flags.contains_id(name) || environment(&variable(name)).is_some();
     let is_real = ["node_id", "bootstrap", "join", "tls_dir"].into_iter().any(is_given);
-    if is_real || file_path(flags, &environment).is_some() {
+    // The image names a folder beside the trial's, which stays empty until a real node has run.
+    let has_data = environment("ATOLL_DATA").map(PathBuf::from).is_some_and(|data| {
+        data.parent() != folder.parent() || data.read_dir().is_ok_and(|mut it| it.next().is_some())
+    });
+    if is_real || has_data || file_path(flags, &environment).is_some() {
         return None;
     }
     let settings = [

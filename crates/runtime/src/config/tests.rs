@@ -81,6 +81,16 @@ fn trial_is_only_for_a_node_without_settings() {
     for name in ["NODE_ID", "BOOTSTRAP", "JOIN", "TLS_DIR", "CONFIG"] {
         assert!(trial(&format!("ATOLL_{name}")).is_none(), "{name}");
     }
+
+    let volume = tempfile::tempdir().unwrap();
+    let is_trial = |data: &Path| {
+        let environment = |name: &str| (name == "ATOLL_DATA").then(|| data.display().to_string());
+        load_trial(&flags, environment, &volume.path().join("trial")).is_some()
+    };
+    let data = volume.path().join("data");
+    assert!(is_trial(&data) && !is_trial(Path::new("/elsewhere/data")));
+    std::fs::create_dir_all(data.join("log")).unwrap();
+    assert!(!is_trial(&data));
 }
 
 #[test]
@@ -175,6 +185,9 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
     for bad in
         ["1", "1=", "1=7400", "1=a:1", "0=a:1/2", "1=a:1/2,1=b:1/2", "1=a:1/x", "1=a:1/2/3/4"]
     {
+        assert!(bad.parse::<Bootstrap>().is_err(), "{bad} was accepted");
+    }
+    for bad in ["1=a 2=b", "1=a;2=b", "1=[]", "1=[a]"] {
         assert!(bad.parse::<Bootstrap>().is_err(), "{bad} was accepted");
     }
 }

@@ -1,14 +1,15 @@
 //! Runs `docs/production.md`, from the certificates to a restore.
 //!
 //! The test stands in for the page's block that needs `sudo`: it starts the nodes with the page's
-//! settings, on free ports of loopback. All other `sh` blocks run as they are.
+//! file of settings, and overrides their ids, folders and addresses, to use free ports of loopback.
+//! All other `sh` blocks run as they are.
 
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::harness::{Cluster, Seaweed, eventually};
+use crate::harness::{Cluster, Seaweed, eventually, not_checked};
 
 const PAGE: &str = include_str!("../../../../docs/production.md");
 /// A command with this comment is repeated until it succeeds.
@@ -17,6 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn page_leads_from_nothing_to_a_restored_cluster() {
+    if Command::new("jq").arg("--version").output().is_err() {
+        return not_checked("docs/production.md needs the program jq");
+    }
     let Some(s3) = Seaweed::start().await else { return };
     let home = tempfile::tempdir().unwrap();
     let settings = home.path().join("atoll.toml");
@@ -39,7 +43,9 @@ async fn page_leads_from_nothing_to_a_restored_cluster() {
         // A cluster starts as soon as it has its certificates.
         for (name, cluster) in &mut clusters {
             if line.contains(&format!("--node {name}1.lan")) {
-                start(cluster, &home.path().join("certs").join(name), &s3);
+                let certs = line.split(' ').nth(3).expect("the command names a folder");
+                let bucket_keys = if *name == "db" { s3.variables() } else { Vec::new() };
+                start(cluster, &home.path().join(certs).join(name), &bucket_keys);
             }
         }
     }
@@ -61,10 +67,10 @@ fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str>
 }
 
 /// `certs` is the path of a node's certificates, without the end of its host's name.
-fn start(cluster: &mut Cluster, certs: &Path, s3: &Seaweed) {
+fn start(cluster: &mut Cluster, certs: &Path, bucket_keys: &[(&str, &str)]) {
     for node in cluster.all() {
         let tls_dir = format!("{}{node}.lan", certs.display());
-        let variables = s3.variables().into_iter().chain([("ATOLL_TLS_DIR", tls_dir.as_str())]);
+        let variables = bucket_keys.iter().copied().chain([("ATOLL_TLS_DIR", tls_dir.as_str())]);
         cluster.set_variables(node, variables.map(|(name, it)| (name.into(), it.into())).collect());
     }
     cluster.start_all();

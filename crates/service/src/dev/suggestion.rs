@@ -9,11 +9,9 @@ use atoll_text::{note, show};
 
 use super::control::CONSOLE;
 
-/// Where client commands go by default.
-const ENDPOINT: &str = "127.0.0.1:7400";
-/// These variables were set for another cluster, since a new one has no TLS, users or keyspaces.
-const FOREIGN_VARIABLES: [&str; 4] =
-    ["ATOLL_CONTEXT", "ATOLL_TLS_DIR", "ATOLL_USER", "ATOLL_KEYSPACE"];
+/// These variables were set for another cluster, since a new one has no TLS, users, keyspaces or locks.
+const FOREIGN_VARIABLES: [&str; 5] =
+    ["ATOLL_CONTEXT", "ATOLL_TLS_DIR", "ATOLL_USER", "ATOLL_KEYSPACE", "ATOLL_GUARD"];
 
 /// `context` has the name and the endpoints of the context that commands use without flags.
 pub(super) fn print(
@@ -43,10 +41,9 @@ pub(super) fn print(
         FOREIGN_VARIABLES.into_iter().filter(|name| env::var_os(name).is_some()).collect();
     let without: String = foreign.iter().map(|name| format!("-u {name} ")).collect();
     let program = if foreign.is_empty() { "atoll" } else { &format!("env {without}atoll") };
-    let is_default = chosen.is_none() && first.to_string() == ENDPOINT;
-    let flag = if is_default { String::new() } else { format!(" --endpoints {first}") };
-    show!("try:  {program} put{flag} hello world");
-    show!("      {program} get{flag} hello");
+    // The commands are typed in another terminal, whose variables may lead elsewhere.
+    show!("try:  {program} put --endpoints {first} hello world");
+    show!("      {program} get --endpoints {first} hello");
 
     // Only the first node, because the tours rely on where a command goes.
     let mut exports = format!("export ATOLL_ENDPOINTS={first}");
@@ -56,9 +53,8 @@ pub(super) fn print(
     if !foreign.is_empty() {
         exports = format!("unset {}; {exports}", foreign.join(" "));
     }
-    // A script that has chosen other ports needs no advice.
-    let has_reader = chosen.is_some() || io::stderr().is_terminal();
-    if !foreign.is_empty() || has_reader && (!is_default || console.is_some()) {
+    // A script needs no advice.
+    if !foreign.is_empty() || chosen.is_some() || io::stderr().is_terminal() {
         note!("to use this cluster in another terminal, first run:\n      {exports}");
     }
 }

@@ -7,6 +7,7 @@ use atoll_client::{Action, Code, Keys, Revision, rfc3339};
 use axum::extract::State;
 use axum::response::Json;
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,6 +21,8 @@ pub(super) const VALUE_BYTES_MAX: usize = 1 << 20;
 pub(super) const PAGE_ROWS: usize = 100;
 /// A page of keys ends early once its values add up to this.
 const PAGE_BYTES: usize = 16 << 20;
+/// A page asks for the concurrent values of so many keys at once.
+const CONCURRENT_READS: usize = 8;
 
 /// Selects a page of keys, locks or streams by name.
 #[derive(Deserialize)]
@@ -74,27 +77,37 @@ pub(super) async fn list(
     let range = caller.range(&selection.keyspace, selection.keys()?)?;
     let _permit = live.reads.acquire().await;
     let mut scan = range.scan().limit(PAGE_ROWS as u64 + 1);
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let (mut page, mut bytes, mut next) = (Vec::new(), 0, None);
     while let Some(kv) = scan.next().await? {
-        if rows.len() == PAGE_ROWS || bytes >= PAGE_BYTES {
-            return Ok(Json(json!({ "rows": rows, "next": escape(&kv.key) })));
+        if page.len() == PAGE_ROWS || bytes >= PAGE_BYTES {
+            next = Some(escape(&kv.key));
+            break;
         }
         bytes += kv.value.len();
-        let value = match &range.concurrent_values(&kv.key).await?[..] {
+        page.push(kv);
+    }
+    let range = &range;
+    let rows = stream::iter(page).map(|kv| async move {
+        // If only this read fails, the list still has the value that the scan returned.
+        let value = match &range.concurrent_values(&kv.key).await.unwrap_or_default()[..] {
             [] | [_] => preview(&kv.value),
             values => {
                 let previews: Vec<_> = values.iter().map(|it| preview(it)).collect();
                 format!("{} concurrent values:\n{}", values.len(), previews.join("\n"))
             }
         };
-        rows.push(json!({
+        json!({
             "key": escape(&kv.key),
             "value": value,
             "bytes": kv.value.len(),
             "mod_revision": kv.mod_revision.to_string(),
-        }));
-    }
-    Ok(Json(json!({ "rows": rows })))
+        })
+    });
+    let rows: Vec<Value> = rows.buffered(CONCURRENT_READS).collect().await;
+    Ok(Json(match next {
+        Some(next) => json!({ "rows": rows, "next": next }),
+        None => json!({ "rows": rows }),
+    }))
 }
 
 /// Returns a key with its value, or `null`.
