@@ -76,12 +76,6 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// On failure, no call has been sent.
     fn connect(&self) -> BoxFuture<'_, Result<Connection, Failure>>;
-
-    /// Whether the node is in this process.
-    #[doc(hidden)]
-    fn is_local(&self) -> bool {
-        false
-    }
 }
 
 /// The two halves of a connection. Dropping them ends it.
@@ -103,10 +97,12 @@ pub trait CallSink: Send {
         calls: &'a mut Vec<Call>,
         refused: &'a mut Vec<Reply>,
     ) -> BoxFuture<'a, Result<(), Failure>>;
+}
 
-    /// Names the users for whom a gateway sends some of the next calls, by the ids of those calls.
-    #[doc(hidden)]
-    fn name_users(&mut self, _users: BTreeMap<u64, UserHash>) {}
+tokio::task_local! {
+    /// The users for whom a gateway makes calls of the current [`CallSink::send`], by the ids of
+    /// those calls. The released [`Call`] can't get a field for its user.
+    pub(crate) static USERS_OF_CALLS: BTreeMap<u64, UserHash>;
 }
 
 /// Receives responses from a node.

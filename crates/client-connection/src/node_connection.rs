@@ -22,6 +22,8 @@
 //! - CONN-3 Calls wait during a connection attempt, and fail immediately during the backoff.
 
 mod slots;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -29,8 +31,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::UserHash;
+use atoll_api::refusal::Refusal;
 use atoll_base::{Backoff, Code, Epoch, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_transport::budget::{Budget, Holder};
 use atoll_transport::rarely_ready;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
@@ -41,7 +45,7 @@ pub use self::watch::{WatchItem, WatchStream};
 
 use self::slots::{Notice, Slot, Slots};
 use super::ids::random;
-use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
+use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply, USERS_OF_CALLS};
 use super::observer::{Attempt, CallMemory, HeldBytes, StageTimes, take_share, user_with_share};
 use super::options::Options;
 
@@ -75,6 +79,8 @@ struct Shared {
     in_flight: Semaphore,
     /// Separate permits for long-running calls, so that they cannot starve the others.
     waiting: Semaphore,
+    /// The users of a gateway share those places, so that one of them can't take all.
+    waits_of_users: Arc<Budget>,
 }
 
 struct State {
@@ -112,14 +118,15 @@ pub struct CallSpec {
 }
 
 impl NodeConnection {
-    /// Starts connecting immediately. Must be called within a tokio runtime.
-    pub fn start(address: &str, link: Arc<dyn Link>, options: &Options) -> Self {
+    /// Starts connecting immediately. Must be called within a tokio runtime. `is_local` says
+    /// whether the node is in this process.
+    pub fn start(address: &str, link: Arc<dyn Link>, is_local: bool, options: &Options) -> Self {
         let (in_flight_max, waiting_max) =
             (options.in_flight_max.max(1), options.waiting_max.max(1));
         let limits = Options { in_flight_max, waiting_max, ..*options };
         let shared = Arc::new(Shared {
             address: address.to_owned(),
-            is_local: link.is_local(),
+            is_local,
             limits,
             state: Mutex::new(State {
                 slots: Slots::default(),
@@ -134,6 +141,7 @@ impl NodeConnection {
             watch_started: Notify::new(),
             in_flight: Semaphore::new(in_flight_max),
             waiting: Semaphore::new(waiting_max),
+            waits_of_users: Arc::new(Budget::new(waiting_max)),
         });
         let task = tokio::spawn(run(Arc::clone(&shared), link));
         Self { shared, task }
@@ -281,6 +289,15 @@ impl Drop for NodeConnection {
     }
 }
 
+/// Takes a place for a user's call that waits on another node.
+fn take_place(places: &Arc<Budget>, user: &str) -> Result<HeldBytes, Failure> {
+    let place = places.take(Holder::user(Some(user)), None, 1).map_err(|share| {
+        let details = &format!("user {user} has {} calls for one other node waiting", share.own);
+        Failure::from(Refusal::WaitShare { details })
+    })?;
+    Ok(HeldBytes::new(place))
+}
+
 /// Frees a call's slot when its caller stops waiting.
 struct Abandon<'a> {
     shared: &'a Shared,
@@ -352,8 +369,12 @@ impl Shared {
             let share = take_share(request.shard, &request.body)?;
             return Ok((self.enqueue(request, slot, None)?, share));
         }
-        let user = user_with_share().as_deref().map(UserHash::of);
-        Ok((self.enqueue(request, slot, user)?, HeldBytes::default()))
+        let name = user_with_share();
+        let share = match &name {
+            Some(name) if request.body.may_wait() => take_place(&self.waits_of_users, name)?,
+            _ => HeldBytes::default(),
+        };
+        Ok((self.enqueue(request, slot, name.as_deref().map(UserHash::of))?, share))
     }
 
     fn enqueue(
@@ -403,8 +424,8 @@ impl Shared {
         Ok(queued)
     }
 
-    /// Moves queued calls to `batch` and marks them as sent.
-    fn take_queue(&self, batch: &mut Vec<Call>, sink: &mut dyn CallSink) {
+    /// Moves queued calls to `batch` and marks them as sent. Returns the users of those that have one.
+    fn take_queue(&self, batch: &mut Vec<Call>) -> Option<BTreeMap<u64, UserHash>> {
         let mut state = self.lock();
         let count = state.queue.len().min(BATCH_MAX);
         if count == state.queue.len() && batch.is_empty() {
@@ -412,12 +433,11 @@ impl Shared {
         } else {
             batch.extend(state.queue.drain(..count));
         }
-        if !state.users.is_empty() {
-            let users = batch.iter().filter_map(|call| state.users.remove_entry(&call.id));
-            sink.name_users(users.collect());
-        }
+        let users = (!state.users.is_empty())
+            .then(|| batch.iter().filter_map(|call| state.users.remove_entry(&call.id)).collect());
         // Skip calls that were cancelled or timed out: they have no slot.
         batch.retain(|call| state.slots.mark_sent(call.id));
+        users
     }
 
     fn deliver(&self, replies: &mut Vec<Reply>) {
@@ -607,7 +627,7 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
     let (mut batch, mut refused) = (Vec::new(), Vec::new());
     let mut was_alone = false;
     loop {
-        shared.take_queue(&mut batch, calls);
+        let users = shared.take_queue(&mut batch);
         if batch.is_empty() {
             shared.wake.notified().await;
             // Lets callers that are ready to run add to the batch, at the cost of a system call.
@@ -617,7 +637,12 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
             continue;
         }
         was_alone = shared.lock().slots.calls() <= 1;
-        if let Err(failure) = calls.send(&mut batch, &mut refused).await {
+        let sending = calls.send(&mut batch, &mut refused);
+        let sent = match users {
+            Some(users) => USERS_OF_CALLS.scope(users, sending).await,
+            None => sending.await,
+        };
+        if let Err(failure) = sent {
             return failure;
         }
         batch.clear();

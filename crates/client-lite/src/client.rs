@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_client_connection::address::{self, HasTls};
-use atoll_client_connection::link::{
-    BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks,
-};
+use atoll_client_connection::link::{Connector, Credentials, Link, RemoteLinks};
 use atoll_client_connection::options::Options;
 use atoll_cluster::auth::Secret;
 use atoll_cluster::call::is_unreachable;
@@ -19,12 +17,12 @@ use atoll_transport::Tls;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use crate::locks::LeaseKeeper;
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::catalog_watcher::CatalogWatcher;
 use crate::rpc::map::{NodeSessions, Outcome, ShardMap};
+use crate::rpc::overlay::Overlay;
 use crate::stream::Publishers;
 use crate::subjects::SubjectConnection;
 
@@ -299,8 +297,8 @@ impl ClientBuilder {
             links.with_tls(self.tls).with_credentials(credentials)
         });
         let remote = self.links.unwrap_or_else(|| Arc::new(network.clone()));
-        let links: Arc<dyn Connector> = Arc::new(Overlay { local: self.local, remote });
-        let seed = |address: &String| NodeSessions::start(address, &*links, &options).map(Arc::new);
+        let links = Arc::new(Overlay { local: self.local, remote });
+        let seed = |address: &String| NodeSessions::start(address, &links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
         let mut map =
@@ -434,32 +432,5 @@ impl Client {
     ) -> Result<ResponseBody, Failure> {
         let deadline = self.default_deadline();
         Ok(self.inner().read(Where::Shard(shard), request, deadline).await?.1)
-    }
-}
-
-/// A connector that prefers local links.
-struct Overlay {
-    local: BTreeMap<String, Arc<dyn Link>>,
-    remote: Arc<dyn Connector>,
-}
-
-impl Connector for Overlay {
-    fn link(&self, address: &str) -> Result<Arc<dyn Link>, Failure> {
-        match self.local.get(address) {
-            Some(link) => Ok(Arc::clone(link)),
-            None => self.remote.link(address),
-        }
-    }
-
-    fn credentials(&self) -> Credentials {
-        self.remote.credentials()
-    }
-
-    fn facts<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeInfo, Failure>> {
-        self.remote.facts(address)
-    }
-
-    fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
-        self.remote.channel(address)
     }
 }

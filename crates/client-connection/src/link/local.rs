@@ -56,10 +56,6 @@ impl Link for LocalLink {
         let connection = Connection { calls: Box::new(calls), answers: Box::new(answers) };
         Box::pin(async { Ok(connection) })
     }
-
-    fn is_local(&self) -> bool {
-        true
-    }
 }
 
 /// Detaches the origin when the last half of the connection is dropped.

@@ -4,12 +4,11 @@
 //! asks the nodes that it is connected to for a relayed session, and uses that until the direct way
 //! works again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_api::UserHash;
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
@@ -33,7 +32,7 @@ use super::credentials::root_cause;
 use super::directory::Directory;
 use super::{
     AnswerSource, BoxFuture, Call, CallSink, Connection, Connector, Credentials, Link, NodeInfo,
-    Reply,
+    Reply, USERS_OF_CALLS,
 };
 use crate::address::has_port;
 use crate::observer::as_reply;
@@ -298,13 +297,7 @@ impl RemoteLink {
         }
         let theirs = opened.metadata().get(MESSAGE_BYTES_MAX).and_then(|v| v.to_str().ok());
         let bytes_max = bytes_max.min(theirs.and_then(|v| v.parse().ok()).unwrap_or(usize::MAX));
-        let calls = RemoteCalls {
-            frames,
-            bytes_max,
-            started: Instant::now(),
-            unrepeatable: None,
-            users: BTreeMap::new(),
-        };
+        let calls = RemoteCalls { frames, bytes_max, started: Instant::now(), unrepeatable: None };
         Ok((calls, opened.into_inner()))
     }
 }
@@ -318,8 +311,6 @@ struct RemoteCalls {
     bytes_max: usize,
     /// Zero of the clock on which deadlines are encoded.
     started: Instant,
-    /// See [`CallSink::name_users`].
-    users: BTreeMap<u64, UserHash>,
 }
 
 impl RemoteCalls {
@@ -335,7 +326,7 @@ impl RemoteCalls {
             body: call.body,
         };
         let mut encoded = encode_call(request, now)?;
-        if let Some(user) = self.users.get(&encoded.id) {
+        if let Ok(Some(user)) = USERS_OF_CALLS.try_with(|users| users.get(&encoded.id).copied()) {
             encoded.user = Some(user.0);
         }
         let wire = encoded.encode_to_vec();
@@ -355,10 +346,6 @@ impl RemoteCalls {
 }
 
 impl CallSink for RemoteCalls {
-    fn name_users(&mut self, users: BTreeMap<u64, UserHash>) {
-        self.users = users;
-    }
-
     fn send<'a>(
         &'a mut self,
         calls: &'a mut Vec<Call>,
@@ -388,9 +375,6 @@ impl CallSink for RemoteCalls {
                 }
                 size += bytes;
                 frame.push(wire);
-            }
-            if !self.users.is_empty() {
-                self.users.clear();
             }
             if !frame.is_empty() {
                 self.send_frame(frame).await?;

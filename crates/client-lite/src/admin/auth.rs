@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_client_connection::link::BoxFuture;
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::auth::{Auth, AuthChange, AuthMode, MODE_KEY, Secret};
 use atoll_cluster::plan::Change;
 use atoll_cluster::{Consistency, RequestBody};

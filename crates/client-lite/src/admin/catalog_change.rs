@@ -12,6 +12,7 @@ use atoll_base::{
 };
 use atoll_client_connection::ids::random;
 use atoll_client_connection::link::BoxFuture;
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
 use atoll_cluster::plan::Change;

@@ -1,6 +1,7 @@
 //! The settings and the metrics of one node.
 
 use atoll_base::Failure;
+use atoll_client_connection::link::Connector as _;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1::{DescribeNodeRequest, DescribeNodeResponse};
 

@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
+use atoll_client_connection::link::Connector as _;
 use atoll_client_connection::link::NodeInfo;
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::region::{Region, RegionPolicy};
 use atoll_cluster::placement::Placement;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use atoll_base::Failure;
+use atoll_client_connection::link::Connector as _;
 use atoll_transport::limits::CATALOG_REVISION;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1::ListKeyspacesRequest;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Retry};
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::job::{JobId, ResultLocation};
 use atoll_transport::stub::v1::jobs_client::JobsClient;
 use atoll_wire::v1::{JobFetchRequest, JobLoadRequest};

@@ -13,7 +13,7 @@ use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
 use atoll_client_connection::ids::{CommandIdGuard, random};
-use atoll_client_connection::link::{BoxFuture, Connector, RemoteLinks};
+use atoll_client_connection::link::{BoxFuture, RemoteLinks};
 use atoll_client_connection::node_connection::{CallSpec, WatchStream};
 use atoll_client_connection::options::Options;
 use atoll_cluster::call::{Call, Next, Retries};
@@ -32,6 +32,7 @@ use super::first_attempt::FirstAttempt;
 use super::key_order::KeyOrder;
 use super::keys::Keys;
 use super::map::{KeyspaceRef, Outcome, Route, ShardMap};
+use super::overlay::Overlay;
 use super::renames::LockKeyspaces;
 
 /// Delay between shard map refreshes while a lookup keeps failing.
@@ -43,7 +44,7 @@ pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
 /// State shared by all handles of a client.
 pub(crate) struct Inner {
     pub(crate) options: Options,
-    pub(crate) links: Arc<dyn Connector>,
+    pub(crate) links: Arc<Overlay>,
     /// What `links` uses for other processes, unless the program has given links of its own.
     pub(crate) network: RemoteLinks,
     /// The node in whose process this client runs.
@@ -90,7 +91,7 @@ pub(crate) struct Applied {
 impl Inner {
     pub(crate) fn new(
         options: Options,
-        (links, network): (Arc<dyn Connector>, RemoteLinks),
+        (links, network): (Arc<Overlay>, RemoteLinks),
         own_node: Option<NodeId>,
         map: ShardMap,
         outcome: watch::Receiver<Outcome>,

@@ -296,7 +296,7 @@ impl CatalogWatcher {
             return false;
         }
         inner.network.set_nodes(catalog.reachable_nodes());
-        let new: ShardMap = old.next(catalog, &*inner.links, &inner.options);
+        let new: ShardMap = old.next(catalog, &inner.links, &inner.options);
         inner.map.store(Arc::new(new));
         true
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
 use atoll_client_connection::ids::SharedIds;
-use atoll_client_connection::link::Connector;
+use atoll_client_connection::link::Connector as _;
 use atoll_client_connection::node_connection::NodeConnection;
 use atoll_client_connection::options::Options;
 use atoll_cluster::leaderless::unsupported;
@@ -21,6 +21,8 @@ use bytes::Bytes;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tonic::transport::Channel;
+
+use super::overlay::Overlay;
 
 /// How long to avoid an unresponsive replica of a leaderless shard.
 const FALLBACK_DURATION: Duration = Duration::from_secs(30);
@@ -106,12 +108,13 @@ pub(crate) struct NodeSessions {
 impl NodeSessions {
     pub(crate) fn start(
         address: &str,
-        links: &dyn Connector,
+        links: &Overlay,
         options: &Options,
     ) -> Result<Self, Failure> {
         let count = options.connections_per_node.clamp(1, 4);
         let link = links.link(address)?;
-        let start = |_| NodeConnection::start(address, Arc::clone(&link), options);
+        let is_local = links.local.contains_key(address);
+        let start = |_| NodeConnection::start(address, Arc::clone(&link), is_local, options);
         let sessions = (0..count).map(start).collect();
         let (turn, channel) = (AtomicUsize::new(0), OnceCell::new());
         Ok(Self { address: address.to_owned(), sessions, turn, channel })
@@ -176,7 +179,7 @@ pub(crate) struct ShardMap {
 
 impl ShardMap {
     /// Builds the map for a newer catalog, reusing connections and shard state.
-    pub(crate) fn next(&self, catalog: Catalog, links: &dyn Connector, options: &Options) -> Self {
+    pub(crate) fn next(&self, catalog: Catalog, links: &Overlay, options: &Options) -> Self {
         let mut nodes = BTreeMap::new();
         for node in catalog.reachable_nodes() {
             let kept = self.nodes.get(&node.id).filter(|s| s.address == node.client_address);

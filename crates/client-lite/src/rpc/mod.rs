@@ -14,5 +14,6 @@ pub(crate) mod leader_search;
 pub(crate) mod map;
 mod near_read;
 pub(crate) mod outcome;
+pub(crate) mod overlay;
 pub(crate) mod renames;
 pub(crate) mod yielding;

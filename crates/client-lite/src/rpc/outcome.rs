@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use atoll_api::{Command, IntentOp, Op, OwnedOp, PartKey, Reply, TxnId};
 use atoll_base::{Failure, Feature, KeyspaceId};
+use atoll_client_connection::link::Connector as _;
 use atoll_client_connection::observer::user_of_commands;
 use atoll_cluster::RequestBody;
 use atoll_cluster::txn::{outcome_query, recorded_reply};

@@ -12,6 +12,7 @@ use atoll_api::refusal::Refusal;
 use atoll_api::{StreamOp, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_client_connection::link::BoxFuture;
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::plan::partitions as plan;

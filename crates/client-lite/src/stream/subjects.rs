@@ -8,6 +8,7 @@ use std::time::Duration;
 use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_client_connection::link::BoxFuture;
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};

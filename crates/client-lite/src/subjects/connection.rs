@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_client_connection::ids::random;
+use atoll_client_connection::link::Connector as _;
 use atoll_transport::limits::READS_DENIED;
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use atoll_api::{PartKey, StepTarget, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client_connection::link::BoxFuture;
+use atoll_client_connection::link::Connector as _;
 use atoll_cluster::call::IdPool;
 use atoll_cluster::routing::LeaderSearch;
 use atoll_cluster::txn::{Outcome, Plan};
