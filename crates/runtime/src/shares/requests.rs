@@ -131,6 +131,16 @@ impl RequestBudget {
         caller: Holder,
         keyspace: Option<Holder>,
     ) -> Result<Reservation, Share> {
+        // With a small setting, one request can be larger than a share. It then has to come first.
+        if bytes <= part.limit()
+            && bytes > part.limit() / 2
+            && let Some(mut of_common) = self.common.take_below(1, bytes)
+        {
+            let mut of_kind = Held::new(part.clone(), bytes);
+            of_kind.add_holder(caller);
+            of_common.add_holder(caller);
+            return Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) });
+        }
         let of_kind = part.take(caller, keyspace, bytes)?;
         let of_common = self.common.take(caller, keyspace, bytes)?;
         Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) })
@@ -232,8 +242,10 @@ mod tests {
             fill(&budget, Pool::Streams, bytes, caller).len()
         };
         let connection = Holder::Connection(1);
-        assert_eq!(admitted(256 * MIB, 96 * MIB, connection), 1);
-        assert_eq!(admitted(64 * MIB, 16 * MIB, connection), 1);
+        assert_eq!(admitted(256 * MIB, 96 * MIB, connection), 2);
+        assert_eq!(admitted(64 * MIB, 15 * MIB, connection), 2);
+        assert_eq!(admitted(32 * MIB, 8 * MIB, connection), 2);
+        assert_eq!(admitted(32 * MIB, 16 * MIB, connection), 1);
         assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 2);
         assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 3);
     }
