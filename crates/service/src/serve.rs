@@ -29,8 +29,9 @@ pub struct ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
-        let help = "Without a configuration file, node_id, bootstrap, join and tls_dir, run one \
-                    node for trials in this folder. It serves all who reach it, without TLS";
+        let help = "Without a configuration file, a real node's data, node_id, bootstrap, join and \
+                    tls_dir, run one node for trials in this folder. It serves all who reach it, \
+                    without TLS";
         let flag = Arg::new(OR_TRIAL).long(OR_TRIAL).value_name("DIR").help(help);
         config::matches_of(command).arg(flag.value_parser(clap::value_parser!(PathBuf)))
     }

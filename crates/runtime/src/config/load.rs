@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use atoll_transport::Tls;
@@ -113,10 +114,14 @@ pub fn load_trial(
 ) -> Option<Result<NodeConfig, ConfigError>> {
     let is_given = |name| flags.contains_id(name) || environment(&variable(name)).is_some();
     let is_real = ["node_id", "bootstrap", "join", "tls_dir"].into_iter().any(is_given);
-    // The image names a folder beside the trial's, which stays empty until a real node has run.
-    let has_data = environment("ATOLL_DATA").map(PathBuf::from).is_some_and(|data| {
-        data.parent() != folder.parent() || data.read_dir().is_ok_and(|mut it| it.next().is_some())
-    });
+    // The image names the folder `data` beside the trial's, which stays empty until a real node has run.
+    let is_unused = |data: &Path| match data.read_dir() {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    let data = environment("ATOLL_DATA").map(PathBuf::from);
+    let has_data = flags.contains_id("data")
+        || data.is_some_and(|it| it != folder.with_file_name("data") || !is_unused(&it));
     if is_real || has_data || file_path(flags, &environment).is_some() {
         return None;
     }

@@ -76,9 +76,9 @@ fn trial_is_only_for_a_node_without_settings() {
         let environment = |name: &str| (name == variable).then(|| "1".to_owned());
         load_trial(&flags, environment, Path::new("trial"))
     };
-    let config = trial("ATOLL_DATA").unwrap().unwrap();
+    let config = trial("NONE").unwrap().unwrap();
     assert_eq!((config.data.as_path(), &*config.listen), (Path::new("trial"), "0.0.0.0:7400"));
-    for name in ["NODE_ID", "BOOTSTRAP", "JOIN", "TLS_DIR", "CONFIG"] {
+    for name in ["NODE_ID", "DATA", "BOOTSTRAP", "JOIN", "TLS_DIR", "CONFIG"] {
         assert!(trial(&format!("ATOLL_{name}")).is_none(), "{name}");
     }
 
@@ -88,7 +88,7 @@ fn trial_is_only_for_a_node_without_settings() {
         load_trial(&flags, environment, &volume.path().join("trial")).is_some()
     };
     let data = volume.path().join("data");
-    assert!(is_trial(&data) && !is_trial(Path::new("/elsewhere/data")));
+    assert!(is_trial(&data) && !is_trial(&volume.path().join("node1")));
     std::fs::create_dir_all(data.join("log")).unwrap();
     assert!(!is_trial(&data));
 }

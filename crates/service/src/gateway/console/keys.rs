@@ -1,7 +1,7 @@
 //! Lists, reads and edits keys, and lists their versions.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use atoll_client::{Action, Code, Keys, Revision, rfc3339};
 use axum::extract::State;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
 
 use super::error::ApiError;
 use super::escape::{as_plain_text, escape, preview, unescape};
@@ -23,6 +24,7 @@ pub(super) const PAGE_ROWS: usize = 100;
 const PAGE_BYTES: usize = 16 << 20;
 /// A page asks for the concurrent values of so many keys at once.
 const CONCURRENT_READS: usize = 8;
+const CONCURRENT_READS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selects a page of keys, locks or streams by name.
 #[derive(Deserialize)]
@@ -86,15 +88,15 @@ pub(super) async fn list(
         bytes += kv.value.len();
         page.push(kv);
     }
-    let range = &range;
+    let (range, deadline) = (&range, Instant::now() + CONCURRENT_READS_TIMEOUT);
     let rows = stream::iter(page).map(|kv| async move {
-        // If only this read fails, the list still has the value that the scan returned.
-        let value = match &range.concurrent_values(&kv.key).await.unwrap_or_default()[..] {
-            [] | [_] => preview(&kv.value),
-            values => {
+        let value = match timeout_at(deadline, range.concurrent_values(&kv.key)).await {
+            Ok(Ok(values)) if values.len() <= 1 => preview(&kv.value),
+            Ok(Ok(values)) => {
                 let previews: Vec<_> = values.iter().map(|it| preview(it)).collect();
                 format!("{} concurrent values:\n{}", values.len(), previews.join("\n"))
             }
+            _ => format!("{}\n(not checked for concurrent values)", preview(&kv.value)),
         };
         json!({
             "key": escape(&kv.key),
