@@ -60,8 +60,8 @@ fn script(safeguard: Safeguard) -> Run {
             |it| has_both(it, "node 1") && has_both(it, "node 2"),
         ),
         Safeguard::Removed => stage.step(
-            "The network heals, and the nodes exchange their writes. On each, the write that \
-             arrives last replaces the other.",
+            "The network heals, and the nodes exchange their writes. Each keeps the one \
+             that reached it last, whatever its timestamp.",
             |it| !has_both(it, "node 1") && !has_both(it, "node 2"),
         ),
     }
@@ -80,7 +80,7 @@ fn script(safeguard: Safeguard) -> Run {
         );
         return stage.finish(Ok(()));
     }
-    stage.step("Both clients read the cart, and get the same two versions.", |it| {
+    stage.step("Both clients ask for all versions of the cart, and get the same two.", |it| {
         let both = "returns pear and apple";
         it.sent("node 1", "client A", both) && it.sent("node 2", "client B", both)
     });

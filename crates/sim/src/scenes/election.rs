@@ -65,8 +65,8 @@ fn script(safeguard: Safeguard) -> Run {
         );
         stage.run("put 1 x=1; put 2 x=2");
         stage.step(
-            "Each leader accepts another command as entry 2 of term 1. Nothing tells the two \
-             entries apart.",
+            "Each leader accepts another command as entry 2 of term 1. Raft compares only \
+             indexes and terms, so it takes them for the same entry.",
             |it| it.has_log("node 1", &[1, 1]) && it.has_log("node 2", &[1, 1]),
         );
         return stage.finish();

@@ -85,8 +85,8 @@ fn script(safeguard: Safeguard) -> Run {
     history.done(read, Return::Got(Some(value)), Revision::ZERO);
     let caption = match safeguard {
         Safeguard::Kept => {
-            "Client B reads 1. That is correct, because nobody was told that x = 2 was \
-             stored."
+            "Client B reads 1. Client A got no response, so its write was free to take \
+             effect or not."
         }
         Safeguard::Removed => "Client B reads 1. The confirmed write of x = 2 is lost.",
     };

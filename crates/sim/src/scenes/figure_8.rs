@@ -115,8 +115,8 @@ fn show_safe_commit(stage: &mut RaftStage) {
     stage.take_messages();
     stage.run("send 1 to 2,3");
     stage.step(
-        "Go back to step 4, and let node 1 also copy its entry of term 4 to a majority. \
-         That commits the entry, and x=1 with it.",
+        "Here is another ending, without steps 5 and 6. Node 1 also copies its entry of \
+         term 4 to a majority, which commits that entry and x=1 with it.",
         |it| {
             it.has_log("node 3", &[2, 2, 4])
                 && it.committed("node 1") == 3
@@ -128,8 +128,8 @@ fn show_safe_commit(stage: &mut RaftStage) {
     stage.shows_all = true;
     stage.run("start 5; elect 5 by 2,3,4");
     stage.step(
-        "Node 5 tries again, but now a majority has a last entry of term 4, which is \
-         later than its own. It can't win, so x=1 is safe.",
+        "Node 5 returns and asks whether it could win. A majority now has a last entry of \
+         term 4, which is later than its own, so x=1 is safe.",
         |it| {
             let refuses = |node| it.sent(node, "node 5", "would refuse");
             refuses("node 2") && refuses("node 3") && !it.is("node 5", "leader") && copies(it) == 3

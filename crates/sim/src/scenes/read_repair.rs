@@ -40,7 +40,8 @@ fn script(safeguard: Safeguard) -> Run {
     stage.call("client A", (1, shard), leaderless_put("x", "2", Copies::One)).expect("a write");
     stage.settle();
     stage.step(
-        "Node 3 is cut off. Client A writes x = 2, and the copy for node 2 is lost too.",
+        "Node 3 is cut off. Client A writes x = 2 with W = 1, and only node 1 gets it, so a \
+         quorum may or may not see this write.",
         |it| {
             it.has("node 1", "x = 2")
                 && it.lost("node 1", "node 2", "passes on")

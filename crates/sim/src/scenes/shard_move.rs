@@ -50,8 +50,8 @@ fn script(safeguard: Safeguard) -> Run {
     begin_move(&mut stage, shard);
     stage.wait(Duration::from_millis(500));
     stage.step(
-        "Node 4 joins as a learner, which has no vote. The data that the leader sends to \
-         it is lost.",
+        "Node 4 joins as a learner, which has no vote. The leader's messages don't reach \
+         it, so it has no copy yet.",
         |it| it.has(CATALOG, "learner: node 4") && it.has("node 4", "no data"),
     );
 
@@ -99,7 +99,7 @@ fn script(safeguard: Safeguard) -> Run {
 
     stage.world().record.is_balancer_paused = false;
     stage.wait_for("node 3", "no copy");
-    stage.step("Now node 4 takes the vote of node 3, which deletes its copy.", |it| {
+    stage.step("Now node 4 replaces node 3 as a voter, and node 3 deletes its copy.", |it| {
         it.has(CATALOG, "voters: nodes 1, 2 and 4") && it.is("node 4", "follower")
     });
     stage.finish(Ok(()))

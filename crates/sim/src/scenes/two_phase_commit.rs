@@ -59,8 +59,8 @@ fn script(safeguard: Safeguard) -> Run {
 
     run_phase(&mut stage, "client A", &mut coordinator, &mut rng);
     stage.step(
-        "Ann's shard applies its write and records the decision, in one log entry. The \
-         transfer is now committed.",
+        "Ann's shard is the anchor, so it need not prepare: it applies its write and \
+         records the decision in one log entry. The transfer is now committed.",
         |it| it.has("node 1", "ann = 70") && it.has("node 1", "keeps the decision to commit"),
     );
 
