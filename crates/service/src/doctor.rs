@@ -33,6 +33,7 @@ pub fn check_host(file: &Path) -> Vec<Finding> {
         findings.push(Finding::warn("settings", text));
     }
     findings.extend(config.tls.as_ref().and_then(|tls| tls.expires_at()).map(check_certificate));
+    findings.extend(check_certificate_name(&config));
     match check_disk(&config) {
         Ok(disk) => findings.extend(disk),
         Err(error) => {
@@ -82,6 +83,14 @@ fn check_certificate(expires_at: SystemTime) -> Finding {
         Ok(days) => Finding::warn("certificate", format!("expires in {days} days: {renew}")),
         Err(_) => Finding::bad("certificate", format!("has expired: {renew}")),
     }
+}
+
+/// With the folder of another host, a node joins its cluster, but clients can't connect to it.
+fn check_certificate_name(config: &NodeConfig) -> Option<Finding> {
+    let (host, _) = config.bootstrap.member(config.node_id)?.client.rsplit_once(':')?;
+    let host = host.trim_matches(['[', ']']);
+    let text = format!("is not valid for {host}, this node's host in bootstrap: check tls_dir");
+    (!config.tls.as_ref()?.is_valid_for(host)).then(|| Finding::warn("certificate", text))
 }
 
 fn check_disk(config: &NodeConfig) -> io::Result<[Finding; 2]> {

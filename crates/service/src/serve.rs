@@ -70,6 +70,13 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         );
     } else {
         warn_of_unspecified_host(&config);
+        if trial_folder.is_some() && config::is_loopback(&config.listen) {
+            tracing::warn!(
+                "this node has settings or data, so it is no trial, and it listens only on {}: in a \
+                 container, set listen to reach it through a published port",
+                config.listen
+            );
+        }
     }
     restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);

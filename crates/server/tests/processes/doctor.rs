@@ -72,3 +72,21 @@ async fn only_node_that_advertises_no_host_warns_and_is_reached() {
     assert!(node.said().contains("this node advertises 0.0.0.0:"), "{}", node.said());
     expect(&cluster, &[], &["ok    versions"]).await;
 }
+
+#[test]
+fn certificate_of_another_host_is_a_warning_before_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = |line: &str| {
+        let output = crate::harness::command(folder.path()).args(line.split(' ')).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    run("certs create certs --node db1.lan --node db2.lan");
+    for (host, warns) in [("db1.lan", true), ("db2.lan", false)] {
+        let members = "bootstrap = '1=db1.lan,2=db2.lan'";
+        let settings = format!("node_id = 2\ndata = 'data'\n{members}\ntls_dir = 'certs/{host}'");
+        std::fs::write(folder.path().join("node.toml"), settings).unwrap();
+        let report = run("doctor --config node.toml --offline");
+        assert!(report.contains("node.toml is valid"), "{report}");
+        assert_eq!(report.contains("certificate: is not valid for db2.lan"), warns, "{report}");
+    }
+}

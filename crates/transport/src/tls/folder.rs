@@ -139,6 +139,10 @@ impl Files {
 }
 
 impl Configs {
+    pub(super) fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.files.own.as_ref()?.0.first()
+    }
+
     fn new(folder: &Path, files: Files, purpose: &Purpose) -> Result<Self, TlsError> {
         let bad_authority = |error: &dyn Display| refused(folder, "ca.crt", error);
         let bad_own = |error: rustls::Error| refused(folder, "tls.crt", &reason(&error));

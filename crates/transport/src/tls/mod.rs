@@ -136,6 +136,14 @@ impl Tls {
         self.clients.configs().expires_at.min(self.peers.configs().expires_at)
     }
 
+    /// Whether clients that connect to `host` accept the name in this node's certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let configs = self.clients.configs();
+        server_name(host).is_ok_and(|name| identify(configs.certificate(), Some(&name)).is_ok())
+    }
+
     /// Returns why a server has refused a connection since `start`. If the refusal arrives before
     /// the first call is sent, that call only sees a closed connection.
     #[must_use]
