@@ -283,10 +283,13 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         clients_max: *rng.pick(&[8, 100_000, 100_000]).expect("not empty"),
         ..MachineLimits::default()
     };
+    let entry_bytes_max = *rng.pick(&[100, 8 << 10, 512 << 10]).expect("not empty");
+    let requests_per_shard_max = *rng.pick(&[8, 64, 16_384]).expect("not empty");
     let limits = Limits {
         state_machine,
-        entry_bytes_max: *rng.pick(&[100, 8 << 10, 512 << 10]).expect("not empty"),
-        requests_per_shard_max: *rng.pick(&[8, 64, 16_384]).expect("not empty"),
+        entry_bytes_max,
+        requests_per_shard_max,
+        waits_per_shard_max: requests_per_shard_max,
         apply_bytes_per_turn: *rng.pick(&[500, 64 << 10, 4 << 20]).expect("not empty"),
         snapshot_chunk_bytes: *rng.pick(&[300, 4 << 10, 256 << 10]).expect("not empty"),
         // In some runs most range deletes, ends of leases, splits and merges go to another thread.
