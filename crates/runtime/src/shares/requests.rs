@@ -131,17 +131,8 @@ impl RequestBudget {
         caller: Holder,
         keyspace: Option<Holder>,
     ) -> Result<Reservation, Share> {
-        // With a small setting, one request can be larger than a share. It then has to come first.
-        if bytes <= part.limit()
-            && bytes > part.limit() / 2
-            && let Some(mut of_common) = self.common.take_below(1, bytes)
-        {
-            let mut of_kind = Held::new(part.clone(), bytes);
-            of_kind.add_holder(caller);
-            of_common.add_holder(caller);
-            return Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) });
-        }
-        let of_kind = part.take(caller, keyspace, bytes)?;
+        // With a small setting, a large request would never fit into a share of its kind's part.
+        let of_kind = part.take(caller, keyspace, bytes.min(part.limit() / 4))?;
         let of_common = self.common.take(caller, keyspace, bytes)?;
         Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) })
     }
@@ -246,7 +237,11 @@ mod tests {
         assert_eq!(admitted(64 * MIB, 15 * MIB, connection), 2);
         assert_eq!(admitted(32 * MIB, 8 * MIB, connection), 2);
         assert_eq!(admitted(32 * MIB, 16 * MIB, connection), 1);
-        assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 2);
-        assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 3);
+        assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 3);
+        assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 4);
+
+        let budget = RequestBudget::new(32 * MIB, 16 * MIB, Counter::default());
+        let _stalled = fill(&budget, Pool::Calls, 14 * MIB, connection);
+        assert_eq!(fill(&budget, Pool::Calls, MIB, Holder::Connection(2)).len(), 1);
     }
 }
