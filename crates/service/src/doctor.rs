@@ -87,7 +87,12 @@ fn check_certificate(expires_at: SystemTime) -> Finding {
 
 /// With the folder of another host, a node joins its cluster, but clients can't connect to it.
 fn check_certificate_name(config: &NodeConfig) -> Option<Finding> {
-    let (host, _) = config.bootstrap.member(config.node_id)?.client.rsplit_once(':')?;
+    // A node without the setting has its listening address there.
+    let address = &config.bootstrap.member(config.node_id)?.client;
+    if *address == config.listen {
+        return None;
+    }
+    let (host, _) = address.rsplit_once(':')?;
     let host = host.trim_matches(['[', ']']);
     let text = format!("is not valid for {host}, this node's host in bootstrap: check tls_dir");
     (!config.tls.as_ref()?.is_valid_for(host)).then(|| Finding::warn("certificate", text))
