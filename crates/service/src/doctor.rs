@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use atoll_client::link::is_unspecified;
 use atoll_runtime::config::{self, NodeConfig};
 use atoll_text::finding::{Finding, check_free_space};
 
@@ -89,12 +90,12 @@ fn check_certificate(expires_at: SystemTime) -> Finding {
 fn check_certificate_name(config: &NodeConfig) -> Option<Finding> {
     // A node without the setting has its listening address there.
     let address = &config.bootstrap.member(config.node_id)?.client;
-    if *address == config.listen {
+    if is_unspecified(address) {
         return None;
     }
     let (host, _) = address.rsplit_once(':')?;
     let host = host.trim_matches(['[', ']']);
-    let text = format!("is not valid for {host}, this node's host in bootstrap: check tls_dir");
+    let text = format!("is not valid for {host}, which this node advertises: check tls_dir");
     (!config.tls.as_ref()?.is_valid_for(host)).then(|| Finding::warn("certificate", text))
 }
 

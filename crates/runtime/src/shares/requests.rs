@@ -132,7 +132,9 @@ impl RequestBudget {
         keyspace: Option<Holder>,
     ) -> Result<Reservation, Share> {
         // With a small setting, a large request would never fit into a share of its kind's part.
-        let of_kind = part.take(caller, keyspace, bytes.min(part.limit() / 4))?;
+        // It counts as a third of that part, so one fits and two don't.
+        let counted = if caller == Holder::Rest { bytes } else { bytes.min(part.limit() / 3) };
+        let of_kind = part.take(caller, keyspace, counted)?;
         let of_common = self.common.take(caller, keyspace, bytes)?;
         Ok(Reservation { of_kind, _of_common: Some(Box::new(of_common)) })
     }
@@ -237,8 +239,9 @@ mod tests {
         assert_eq!(admitted(64 * MIB, 15 * MIB, connection), 2);
         assert_eq!(admitted(32 * MIB, 8 * MIB, connection), 2);
         assert_eq!(admitted(32 * MIB, 16 * MIB, connection), 1);
-        assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 3);
-        assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 4);
+        assert_eq!(admitted(64 * MIB, 16 * MIB, Holder::Rest), 2);
+        assert_eq!(admitted(64 * MIB, 15 * MIB / 2, connection), 3);
+        assert_eq!(admitted(64 * MIB, 14 * MIB, connection), 2);
 
         let budget = RequestBudget::new(32 * MIB, 16 * MIB, Counter::default());
         let _stalled = fill(&budget, Pool::Calls, 14 * MIB, connection);

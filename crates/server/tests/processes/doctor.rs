@@ -81,12 +81,14 @@ fn certificate_of_another_host_is_a_warning_before_the_start() {
         String::from_utf8(output.stdout).unwrap()
     };
     run("certs create certs --node db1.lan --node db2.lan");
-    for (host, warns) in [("db1.lan", true), ("db2.lan", false)] {
-        let members = "bootstrap = '1=db1.lan,2=db2.lan'";
+    let (cluster, alone) = ("bootstrap = '1=db1.lan,2=db2.lan'", "listen = '0.0.0.0:7400'");
+    for (members, host, warns) in
+        [(cluster, "db1.lan", true), (cluster, "db2.lan", false), (alone, "db2.lan", false)]
+    {
         let settings = format!("node_id = 2\ndata = 'data'\n{members}\ntls_dir = 'certs/{host}'");
         std::fs::write(folder.path().join("node.toml"), settings).unwrap();
         let report = run("doctor --config node.toml --offline");
         assert!(report.contains("node.toml is valid"), "{report}");
-        assert_eq!(report.contains("certificate: is not valid for db2.lan"), warns, "{report}");
+        assert_eq!(report.contains("certificate: is not valid for"), warns, "{report}");
     }
 }
