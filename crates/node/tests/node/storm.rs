@@ -241,8 +241,8 @@ impl Readers {
 /// Each watcher receives every matching change once, in order, with transactions unsplit. Slow
 /// watchers delay no others and resume where they stopped.
 #[test]
-fn ten_thousand_watchers_and_slow_ones_among_them() {
-    const WATCHERS: u64 = 10_000;
+fn twenty_thousand_watchers_and_slow_ones_among_them() {
+    const WATCHERS: u64 = 20_000;
     const SLOW: u64 = 50;
     let changes = sized(6, 60);
     let mut cluster = Cluster::new(3, Maintenance::default());
