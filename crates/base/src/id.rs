@@ -49,33 +49,85 @@ macro_rules! counter {
     };
 }
 
-id!(/// A process of the cluster. Chosen by the operator, unique for ever, never 0.
-    NodeId, u64, "n");
-id!(/// A slice of a keyspace. Shard 1 holds the catalog.
-    ShardId, u64, "s");
-id!(/// A named set of keys. Keyspace 1 is `system`.
-    KeyspaceId, u32, "k");
-id!(/// A thread of a node that owns some replicas; from 0, dense.
-    LaneId, u16, "l");
-id!(/// The generation of a replica's data; it increases when the replica loses its data.
-    Incarnation, u64, "i");
-id!(/// Raft leadership counter (Raft thesis 3.3); 0 before the first election.
-    Term, u64, "t");
-id!(/// Position in a shard's log, from 1; 0 is "before the first entry".
-    LogIndex, u64, "#");
-id!(/// A shard's count of changes, what readers see: 1 before the first change, 0 where there is
+id!(
+    /// A process of the cluster. Chosen by the operator, unique for ever, never 0.
+    NodeId,
+    u64,
+    "n"
+);
+id!(
+    /// A slice of a keyspace. Shard 1 holds the catalog.
+    ShardId,
+    u64,
+    "s"
+);
+id!(
+    /// A named set of keys. Keyspace 1 is `system`.
+    KeyspaceId,
+    u32,
+    "k"
+);
+id!(
+    /// A thread of a node that owns some replicas; from 0, dense.
+    LaneId,
+    u16,
+    "l"
+);
+id!(
+    /// The generation of a replica's data; it increases when the replica loses its data.
+    Incarnation,
+    u64,
+    "i"
+);
+id!(
+    /// Raft leadership counter (Raft thesis 3.3); 0 before the first election.
+    Term,
+    u64,
+    "t"
+);
+id!(
+    /// Position in a shard's log, from 1; 0 is "before the first entry".
+    LogIndex,
+    u64,
+    "#"
+);
+id!(
+    /// A shard's count of changes, what readers see: 1 before the first change, 0 where there is
     /// none.
-    Revision, u64, "r");
-id!(/// Version of a shard's configuration.
-    Epoch, u64, "e");
-id!(/// A client session for exactly-once requests; random, never 0.
-    ClientId, u64, "c");
-id!(/// A client's count of its mutating requests, from 1.
-    Sequence, u64, "q");
-id!(/// A log write of one lane, in the order in which the lane issued it, from 1.
-    LogWriteId, u64, "w");
-id!(/// A lease; never 0.
-    LeaseId, u64, "L");
+    Revision,
+    u64,
+    "r"
+);
+id!(
+    /// Version of a shard's configuration.
+    Epoch,
+    u64,
+    "e"
+);
+id!(
+    /// A client session for exactly-once requests; random, never 0.
+    ClientId,
+    u64,
+    "c"
+);
+id!(
+    /// A client's count of its mutating requests, from 1.
+    Sequence,
+    u64,
+    "q"
+);
+id!(
+    /// A log write of one lane, in the order in which the lane issued it, from 1.
+    LogWriteId,
+    u64,
+    "w"
+);
+id!(
+    /// A lease; never 0.
+    LeaseId,
+    u64,
+    "L"
+);
 
 counter!(Term, u64);
 counter!(LogIndex, u64);
