@@ -697,7 +697,6 @@ mod tests {
     use atoll_base::{LeaseId, Revision};
     use atoll_cluster::WatchEvents;
     use bytes::Bytes;
-    use prost::Message as _;
 
     use super::*;
 

@@ -36,7 +36,7 @@ impl Notifier {
                 self.send(&format!("READY=1\nSTATUS={reported}"));
             }
             if readiness.changed().await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<()>().await;
             }
         }
     }

@@ -152,7 +152,7 @@ impl Budget {
     #[must_use]
     pub fn take_below(self: &Arc<Self>, total_max: usize, amount: usize) -> Option<Held> {
         let add = |total| (total < total_max).then(|| total + amount);
-        self.total.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.total.try_update(Relaxed, Relaxed, add).ok()?;
         Some(Held { budget: self.clone(), amount, counts: Vec::new() })
     }
 

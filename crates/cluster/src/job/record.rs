@@ -435,7 +435,8 @@ impl JobInput {
             let (keyspace, of) = (input.string("keyspace")?, input.varint_u32("input")?);
             let (revision, start) = (input.varint("revision")?, input.bytes("start")?);
             let has_end = input.u8("has end")? == 1;
-            let end = Some(input.bytes("end")?).filter(|_| has_end);
+            // The field is stored also if the range has no end.
+            let end = has_end.then_some(input.bytes("end")?);
             Ok(ShardRange { keyspace, input: of, start, end, revision })
         };
         let split = |input: &mut Reader| {

@@ -201,7 +201,7 @@ impl<'a> Round<'a> {
         let percent = cause.map_or(0, |it| homes.sets[&old].gauges[it as usize].percent());
         let (replicas, used) = (voters(shard).count() as i64, self.view.total_cost(shard));
         let step = Step { cause, percent, from, to, has_moved: true, transfers: 0 };
-        let step = Some(step).filter(|_| cause.is_some() || replicas > 1);
+        let step = (cause.is_some() || replicas > 1).then_some(step);
         if !self.can_receive(to) || !self.start_step(shard, (from, to), step) {
             return false;
         }

@@ -73,8 +73,7 @@ impl<'a> HistoryPolicy<'a> {
     pub(super) fn trim(&self, now: Timestamp, size: impl FnOnce() -> Option<u64>) -> Trim {
         let (state_machine, compacted) =
             (self.state_machine, self.state_machine.compact_revision());
-        let hidden =
-            Some(state_machine.etcd_compact_revision()).filter(|_| self.limits.age.is_none());
+        let hidden = self.limits.age.is_none().then(|| state_machine.etcd_compact_revision());
         let excess = self.excess(now).max(hidden).filter(|it| *it > compacted);
         if excess.is_none() || self.undo_window.is_zero() {
             return Trim { revision: excess, ..Trim::default() };

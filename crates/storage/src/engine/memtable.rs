@@ -514,7 +514,7 @@ mod tests {
         // More than two pieces of a tail.
         for n in 0..700_u64 {
             let key = Bytes::copy_from_slice(&rng.below(300).to_be_bytes());
-            let value = Some(Bytes::copy_from_slice(&n.to_be_bytes())).filter(|_| n % 7 != 0);
+            let value = (n % 7 != 0).then(|| Bytes::copy_from_slice(&n.to_be_bytes()));
             let mut batch = WriteBatch::new();
             batch.set(tree, key.clone(), value.clone());
             memtable.write(batch);

@@ -98,7 +98,6 @@ fn new_connection_number() -> ConnectionNumber {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = now.as_nanos() as u64 | 1;
-    let next = |last: u64| Some(now.max(last + 1));
-    let last = LAST.fetch_update(Relaxed, Relaxed, next).unwrap_or_default();
-    ConnectionNumber(now.max(last + 1))
+    let next = |last: u64| now.max(last + 1);
+    ConnectionNumber(next(LAST.update(Relaxed, Relaxed, next)))
 }

@@ -77,7 +77,7 @@ impl DiskFile for FaultyFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let reserve = &self.1.failing_writes;
-        if reserve.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if reserve.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.0.write_at(offset, bytes)
