@@ -386,6 +386,11 @@ features! {
         /// The query that counts messages from the index by subject.
         CountsBySubject = "counts from the index by subject",
     }
+
+    V8 {
+        /// The reference to a compressed value has the checksum of the uncompressed bytes too.
+        UncompressedChecksums = "checksums of uncompressed values",
+    }
 }
 
 impl Feature {

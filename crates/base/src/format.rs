@@ -30,11 +30,13 @@ impl ClusterFormat {
     pub const V6: Self = Self(6);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V7: Self = Self(7);
+    /// Adds what `docs/formats/README.md` lists for it.
+    pub const V8: Self = Self(8);
     /// The oldest. It is assumed of a cluster, node or data folder that has not named its format.
     #[doc(hidden)]
     pub const FIRST: Self = Self::V1;
     /// The newest that this build reads and writes. New clusters begin with it.
-    pub const NEWEST: Self = Self::V7;
+    pub const NEWEST: Self = Self::V8;
 
     /// Checks that a cluster of this format may write what is new in `needed`. `what` names that in
     /// the plural, for the message.
