@@ -169,7 +169,7 @@ impl DamagedShards {
         let mut values = engine.damaged_values();
         // A full list may lack the values of a shard. A later read finds those that are left.
         let is_full = values.len() >= DAMAGED_VALUES_MAX;
-        values.retain(|value| value.checksum.is_some());
+        values.retain(|value| !value.is_placeholder);
         let Ok(mut left) = damage_by_shard(engine, values) else { return };
         self.shards.retain(|shard, it| {
             if is_recent(it) {

@@ -31,7 +31,8 @@ impl Lane {
         }
         let mut requests = Vec::new();
         let mut bytes = 0;
-        for value in values {
+        // Without a checksum no copy would be accepted. The replica is rebuilt instead.
+        for value in values.iter().filter(|value| value.checksum.is_some()) {
             requests.extend(request(descriptor, (value.tree, value.key.clone())));
             if !descriptor.protocol.is_hashed() {
                 requests.extend(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Feature, LaneId, NodeId, Revision, ShardId};
+use atoll_base::{ClusterFormat, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
@@ -371,12 +371,12 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
-        separates_values: identity.format.has(Feature::ValueFiles),
+        format: identity.format,
         ..LsmOptions::default()
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;
     let peers = if has_peers { Peers::Some } else { Peers::None };
-    let engine = GuardedEngine::open(path, &options, peers, identity.format).map_err(|source| {
+    let engine = GuardedEngine::open(path, &options, peers).map_err(|source| {
         let path = engine_path.display().to_string();
         match source {
             EngineError::Damaged { .. } => StartError::DamagedEngine { path, source },

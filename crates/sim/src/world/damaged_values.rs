@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Time, cov_mark};
+use atoll_base::{Feature, NodeId, Time, cov_mark};
 use atoll_node::DamagedShards;
 use atoll_node::records::salvage;
 
@@ -21,6 +21,11 @@ impl World {
             let it = &mut self.nodes[index(node)];
             let has_lasting_damage = it.damaged_shards.is_some() && it.read_errors_end.is_none();
             it.read_errors_end = end.filter(|_| !has_lasting_damage);
+            // The values may be from before the upgrade, and compressed. Only a rebuild repairs those.
+            if !self.shell.mix.first_format().has(Feature::UncompressedChecksums) {
+                cov_mark!("values without a checksum were damaged");
+                it.engine.forget_checksums();
+            }
             it.damage_values();
         }
     }

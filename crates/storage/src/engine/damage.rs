@@ -29,8 +29,12 @@ pub struct DamagedValue {
     pub key: Bytes,
     /// What is left of it.
     pub head: Head,
-    /// The CRC32C that it had in its file, where it may have been compressed. A placeholder has none.
+    /// The CRC32C of its uncompressed bytes. A placeholder has none, and neither has a value that was
+    /// compressed before format 8. The checksum of its compressed bytes would not help to recognize
+    /// a copy, because each version of the compressor may produce other bytes.
     pub checksum: Option<u32>,
+    /// Whether a placeholder is stored for it, so that its loss is permanent.
+    pub is_placeholder: bool,
     /// The file and the error.
     pub reason: String,
 }
@@ -43,17 +47,17 @@ impl DamagedValue {
             key: Bytes::copy_from_slice(key),
             head: Head::whole(stored.clone()),
             checksum: None,
+            is_placeholder: true,
             reason: "it was lost with the only copy of its shard".to_owned(),
         })
     }
 
-    /// Whether `copy` has the bytes that this value had.
+    /// Whether `copy` is known to have the bytes that this value had.
     #[must_use]
     pub fn is_same_as(&self, copy: &[u8]) -> bool {
-        let has_checksum = |stored: &[u8]| self.checksum == Some(crc32c(stored));
         copy.len() == self.head.value_len
             && copy.starts_with(&self.head.bytes)
-            && (has_checksum(copy) || has_checksum(&lz4_flex::compress(copy)))
+            && self.checksum == Some(crc32c(copy))
     }
 
     /// The placeholder for this value. It is the same on every replica.
@@ -84,22 +88,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copy_is_recognized_by_its_checksum_with_or_without_compression() {
-        let value = vec![9; 2000];
-        let other = [&value[1..], &[0]].concat();
-        for stored in [value.clone(), lz4_flex::compress(&value)] {
-            let damaged = DamagedValue {
-                tree: Tree::Meta,
-                key: "k".into(),
-                head: Head { bytes: Bytes::from_static(&[9; HEAD_BYTES]), value_len: 2000 },
-                checksum: Some(crc32c(&stored)),
-                reason: String::new(),
-            };
-            assert_eq!([&value, &other].map(|copy| damaged.is_same_as(copy)), [true, false]);
-        }
-    }
-
-    #[test]
     fn placeholder_has_golden_bytes() {
         let head = Head { bytes: Bytes::from_static(&[9; HEAD_BYTES]), value_len: 60 };
         let value = DamagedValue {
@@ -107,6 +95,7 @@ mod tests {
             key: "k".into(),
             head,
             checksum: None,
+            is_placeholder: false,
             reason: String::new(),
         };
         let placeholder = value.placeholder();

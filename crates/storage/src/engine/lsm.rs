@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 
-use atoll_base::{Direction, KeyspaceId};
+use atoll_base::{ClusterFormat, Direction, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
@@ -326,8 +326,8 @@ impl Engine for LsmEngine {
         self.store.tables().compactions.stalled_keyspaces()
     }
 
-    fn separate_values(&self) {
-        self.store.tables().separate_values();
+    fn set_format(&self, format: ClusterFormat) {
+        self.store.tables().values().set_format(format);
     }
 
     fn reclaim_space(&self) {

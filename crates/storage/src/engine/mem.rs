@@ -60,6 +60,8 @@ struct State {
     in_cached_damaged_blocks: BTreeSet<(Tree, Bytes)>,
     has_met_damaged_table: Cell<bool>,
     is_damage_hidden: bool,
+    /// Whether damaged values lack a checksum, as if an older format had compressed them.
+    lacks_checksums: bool,
     failed_reads: RefCell<Vec<DamagedValue>>,
 }
 
@@ -163,6 +165,11 @@ impl MemEngine {
         !state.damaged.is_empty()
     }
 
+    /// Takes the checksum from all damaged values, so that no copy can be recognized.
+    pub fn forget_checksums(&self) {
+        self.lock().lacks_checksums = true;
+    }
+
     /// Lets reads pass damaged values until [`Self::show_damage`], for a checker.
     pub fn hide_damage(&self) {
         self.lock().is_damage_hidden = true;
@@ -206,7 +213,7 @@ impl Engine for MemEngine {
             let versions = state.trees.get(tree).and_then(|keys| keys.get(key));
             versions.and_then(|it| visible(it, state.newest)) == Some(value)
         });
-        present.map(|((tree, key), value)| damaged_value(*tree, key.clone(), value)).collect()
+        present.map(|((tree, key), value)| state.damaged_value(*tree, key.clone(), value)).collect()
     }
 
     fn take_failed_reads(&self) -> Vec<DamagedValue> {
@@ -293,18 +300,18 @@ impl Engine for MemEngine {
     }
 }
 
-fn damaged_value(tree: Tree, key: Bytes, value: &Bytes) -> DamagedValue {
-    let head = Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() };
-    DamagedValue {
-        tree,
-        key,
-        head,
-        checksum: Some(crc32c(value)),
-        reason: "simulated damage".to_owned(),
-    }
-}
-
 impl State {
+    fn damaged_value(&self, tree: Tree, key: Bytes, value: &Bytes) -> DamagedValue {
+        DamagedValue {
+            tree,
+            key,
+            head: Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() },
+            checksum: (!self.lacks_checksums).then(|| crc32c(value)),
+            is_placeholder: false,
+            reason: "simulated damage".to_owned(),
+        }
+    }
+
     fn get(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Option<Bytes> {
         visible(self.trees.get(&tree)?.get(key)?, at).cloned()
     }
@@ -333,7 +340,7 @@ impl State {
         if self.damaged.get(&(tree, key.clone())) != Some(value) {
             return Ok(());
         }
-        let value = damaged_value(tree, key, value);
+        let value = self.damaged_value(tree, key, value);
         self.failed_reads.borrow_mut().push(value.clone());
         Err(EngineError::DamagedValue(Box::new(value)))
     }

@@ -78,7 +78,7 @@ mod value_tests;
 mod verify;
 mod watermark;
 
-use atoll_base::KeyspaceId;
+use atoll_base::{ClusterFormat, KeyspaceId};
 use bytes::Bytes;
 
 pub use atoll_base::Direction;
@@ -243,9 +243,8 @@ pub trait Engine: Send + Sync {
         Vec::new()
     }
 
-    /// From now on, keeps large values apart from their keys. Builds before cluster format 5 can't
-    /// read these.
-    fn separate_values(&self) {}
+    /// From now on, writes files that only a build with this format can read.
+    fn set_format(&self, _format: ClusterFormat) {}
 
     /// Starts to free the disk space of deleted keys, in the background. Meant to be repeated every
     /// few seconds while the disk is full.

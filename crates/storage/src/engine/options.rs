@@ -1,5 +1,7 @@
 //! The settings of the engine on disk.
 
+use atoll_base::ClusterFormat;
+
 /// How table blocks and the values of value files are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Compression {
@@ -23,8 +25,8 @@ pub struct LsmOptions {
     pub compression: Compression,
     /// A compaction is abandoned when less than this is free on the disk.
     pub compaction_free_bytes_min: u64,
-    /// See [`Engine::separate_values`](super::Engine::separate_values).
-    pub separates_values: bool,
+    /// The format of new files, until [`Engine::set_format`](super::Engine::set_format) raises it.
+    pub format: ClusterFormat,
 }
 
 impl Default for LsmOptions {
@@ -34,7 +36,7 @@ impl Default for LsmOptions {
             memtable_bytes: 32 << 20,
             compression: Compression::Lz4,
             compaction_free_bytes_min: 0,
-            separates_values: false,
+            format: ClusterFormat::FIRST,
         }
     }
 }

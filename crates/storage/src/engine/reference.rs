@@ -25,6 +25,8 @@ pub(super) struct Reference {
     pub(super) checksum: u32,
     /// A copy of the value's first bytes.
     pub(super) head: Bytes,
+    /// The CRC32C of a compressed value before its compression. Formats before 8 don't store it.
+    pub(super) uncompressed_checksum: Option<u32>,
 }
 
 impl Reference {
@@ -34,11 +36,23 @@ impl Reference {
         stored.len() > PREFIX.len() + HEAD_BYTES && stored.starts_with(PREFIX)
     }
 
+    pub(super) fn is_compressed(&self) -> bool {
+        self.stored_len != self.len
+    }
+
+    /// The CRC32C of the value as a read returns it, if that is known.
+    pub(super) fn value_checksum(&self) -> Option<u32> {
+        if self.is_compressed() { self.uncompressed_checksum } else { Some(self.checksum) }
+    }
+
     pub(super) fn encode(&self) -> Bytes {
-        let mut w = Writer::with_capacity(HEAD_BYTES + 32);
+        let mut w = Writer::with_capacity(HEAD_BYTES + 36);
         w.raw(PREFIX).varint(self.file).varint(self.offset);
         w.varint(self.stored_len.into()).varint(self.len.into()).u32_fixed(self.checksum);
         w.raw(&self.head);
+        if let Some(checksum) = self.uncompressed_checksum {
+            w.u32_fixed(checksum);
+        }
         w.finish().into()
     }
 
@@ -59,7 +73,10 @@ impl Reference {
             stored_len: r.varint_u32("stored length of a value")?,
             len: r.varint_u32("length of a value")?,
             checksum: r.u32_fixed("checksum of a value")?,
-            head: r.rest(),
+            head: r.raw(HEAD_BYTES, "head of a value")?,
+            uncompressed_checksum: (r.remaining() > 0)
+                .then(|| r.u32_fixed("checksum of an uncompressed value"))
+                .transpose()?,
         })
     }
 }
@@ -71,12 +88,21 @@ mod tests {
     #[test]
     fn reference_has_golden_bytes() {
         let head = Bytes::from_static(&[9; HEAD_BYTES]);
-        let reference =
-            Reference { file: 3, offset: 128, stored_len: 5, len: 1000, checksum: 7, head };
-        let bytes = b"\x80\0ATOLLV\x03\x80\x01\x05\xe8\x07\x07\0\0\0";
-        let bytes = Bytes::from([&bytes[..], &reference.head].concat());
-        assert_eq!(reference.encode(), bytes);
-        assert_eq!(Reference::of(&bytes).unwrap(), Some(reference));
+        let start = b"\x80\0ATOLLV\x03\x80\x01\x05\xe8\x07\x07\0\0\0";
+        for (uncompressed_checksum, end) in [(None, &b""[..]), (Some(6), b"\x06\0\0\0")] {
+            let reference = Reference {
+                file: 3,
+                offset: 128,
+                stored_len: 5,
+                len: 1000,
+                checksum: 7,
+                head: head.clone(),
+                uncompressed_checksum,
+            };
+            let bytes = Bytes::from([&start[..], &head, end].concat());
+            assert_eq!(reference.encode(), bytes);
+            assert_eq!(Reference::of(&bytes).unwrap(), Some(reference));
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use atoll_base::KeyspaceId;
+use atoll_base::{Feature, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::config::{FilterPolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, Cache, DescriptorTable, SeqNo, SequenceNumberCounter};
@@ -266,7 +266,7 @@ impl Tables {
         let is_done = flushes.separated.contains_key(&tree) || flushes.taken.contains(&tree);
         let mut values = run.iter().filter_map(|(_, value)| value.as_ref());
         let is_needed = tree != Tree::Meta
-            && self.list.values.is_enabled.load(Relaxed)
+            && self.list.values.format().has(Feature::ValueFiles)
             && values.any(|value| is_separable(value));
         if is_done || !is_needed {
             return Ok(());
@@ -361,11 +361,6 @@ impl Tables {
     /// A sequence number that no view is below.
     pub(super) fn oldest_in_use(&self) -> SeqNo {
         self.watermark.advance(self.visible_seqno.get())
-    }
-
-    /// Lets flushes write value files.
-    pub(super) fn separate_values(&self) {
-        self.list.values.is_enabled.store(true, Relaxed);
     }
 
     /// What the value files of all trees share.

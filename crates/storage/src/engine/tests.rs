@@ -38,7 +38,7 @@ fn tiny() -> LsmOptions {
     LsmOptions {
         cache_bytes: 1 << 20,
         memtable_bytes: 16 << 10,
-        separates_values: true,
+        format: ClusterFormat::NEWEST,
         ..LsmOptions::default()
     }
 }

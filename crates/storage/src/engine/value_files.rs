@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use atoll_base::checksum::crc32c;
+use atoll_base::{ClusterFormat, Feature};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use lsm_tree::SeqNo;
@@ -55,8 +56,8 @@ type DamagedValues = BTreeMap<(Tree, Bytes), (DamagedValue, Option<Reference>)>;
 
 /// What the value files of all trees share.
 pub(super) struct ValueStore {
-    /// Whether flushes write value files. Existing ones are read in any case.
-    pub(super) is_enabled: AtomicBool,
+    /// The cluster's format, which decides what flushes write. Files of all formats are read.
+    format: AtomicU64,
     compresses: bool,
     next_number: AtomicU64,
     open_files: Mutex<Cache<u64, Arc<File>, UnitWeighter, RandomState>>,
@@ -66,15 +67,22 @@ pub(super) struct ValueStore {
 impl ValueStore {
     pub(super) fn new(options: &LsmOptions, open_files_max: u64) -> Self {
         let (hasher, lifecycle) = (RandomState::default(), DefaultLifecycle::default());
-        let count = open_files_max as usize;
-        let open_files = Cache::with(count, open_files_max, UnitWeighter, hasher, lifecycle);
+        let open_files = Cache::with(open_files_max as usize, open_files_max, UnitWeighter, hasher, lifecycle);
         Self {
-            is_enabled: options.separates_values.into(),
+            format: options.format.0.into(),
             compresses: options.compression != Compression::None,
             next_number: AtomicU64::new(1),
             open_files: Mutex::new(open_files),
             damaged: Mutex::default(),
         }
+    }
+
+    pub(super) fn format(&self) -> ClusterFormat {
+        ClusterFormat(self.format.load(Relaxed))
+    }
+
+    pub(super) fn set_format(&self, format: ClusterFormat) {
+        self.format.store(format.0, Relaxed);
     }
 
     /// The damaged values that reads have met. Their keys may have been written since.
@@ -162,10 +170,10 @@ impl ValueFile {
         if crc32c(&stored) != reference.checksum {
             return Err(invalid("checksum mismatch"));
         }
-        if reference.stored_len == reference.len {
+        if !reference.is_compressed() {
             return Ok(stored.into());
         }
-        let value = lz4_flex::decompress(&stored, reference.len as usize);
+        let value = lz4_flex::block::decompress(&stored, reference.len as usize);
         value.map(Bytes::from).map_err(|error| invalid(&error.to_string()))
     }
 
@@ -266,10 +274,14 @@ impl FileSet {
 
     /// Notes a damaged value, and returns the error for its read.
     fn damaged(&self, key: &[u8], reference: &Reference, reason: String) -> EngineError {
-        let head = Head { bytes: reference.head.clone(), value_len: reference.len as usize };
-        let key = Bytes::copy_from_slice(key);
-        let value =
-            DamagedValue { tree: self.tree, key, head, checksum: Some(reference.checksum), reason };
+        let value = DamagedValue {
+            tree: self.tree,
+            key: Bytes::copy_from_slice(key),
+            head: Head { bytes: reference.head.clone(), value_len: reference.len as usize },
+            checksum: reference.value_checksum(),
+            is_placeholder: false,
+            reason,
+        };
         self.store.note_damaged(&value, Some(reference));
         EngineError::DamagedValue(Box::new(value))
     }
@@ -344,12 +356,14 @@ impl ValueFiles {
     fn write(&self, path: &Path, number: u64, run: &Run) -> io::Result<(ValueFile, Run)> {
         let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, File::create(path)?);
         let (mut offset, mut hasher) = (0, Xxh3Default::new());
+        let checksums_uncompressed = self.store.format().has(Feature::UncompressedChecksums);
         let mut stored_run = run.clone();
         let values = stored_run.iter_mut().filter_map(|(_, value)| value.as_mut());
         for value in values.filter(|value| is_separable(value)) {
             let stored = self.compress(value);
             out.write_all(&stored)?;
             hasher.update(&stored);
+            let needs_second_checksum = checksums_uncompressed && stored.len() < value.len();
             let reference = Reference {
                 file: number,
                 offset,
@@ -357,6 +371,7 @@ impl ValueFiles {
                 len: u32::try_from(value.len()).map_err(io::Error::other)?,
                 checksum: crc32c(&stored),
                 head: value.slice(..HEAD_BYTES),
+                uncompressed_checksum: needs_second_checksum.then(|| crc32c(value)),
             };
             offset += u64::from(reference.stored_len);
             *value = reference.encode();
@@ -367,7 +382,7 @@ impl ValueFiles {
 
     /// A value is stored compressed if that saves an eighth.
     fn compress<'a>(&self, value: &'a [u8]) -> Cow<'a, [u8]> {
-        let compressed = self.store.compresses.then(|| lz4_flex::compress(value));
+        let compressed = self.store.compresses.then(|| lz4_flex::block::compress(value));
         let compressed = compressed.filter(|it| it.len() <= value.len() - value.len() / 8);
         compressed.map_or(Cow::Borrowed(value), Cow::Owned)
     }

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
-use atoll_base::Rng;
+use atoll_base::{Feature, Rng};
 
 use super::memtable::Memtable;
 use super::tables::Tables;
@@ -20,7 +20,7 @@ pub(super) const ALL: KeyRange<'_> = (Bound::Unbounded, Bound::Unbounded);
 pub(super) const VALUE_BYTES: u64 = 16 << 10;
 
 pub(super) fn options() -> LsmOptions {
-    LsmOptions { cache_bytes: 0, separates_values: true, ..LsmOptions::default() }
+    LsmOptions { cache_bytes: 0, format: ClusterFormat::NEWEST, ..LsmOptions::default() }
 }
 
 pub(super) fn open(dir: &Path) -> LsmEngine {
@@ -87,7 +87,7 @@ fn values_are_separated_only_once_that_is_allowed() {
     let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
     flush(&engine, changes(0..4, Some(1)));
     assert_eq!(stored_values(dir.path()), 0);
-    engine.separate_values();
+    engine.set_format(Feature::ValueFiles.format());
     flush(&engine, changes(2..8, Some(1)));
     assert_eq!(stored_values(dir.path()), 6);
     drop(engine);

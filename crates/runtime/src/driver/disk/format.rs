@@ -39,9 +39,7 @@ impl NodeContext {
             // Older builds would misinterpret these connections.
             self.links.carry_subjects(Arc::new(SubjectLinks(self.subjects.clone())));
         }
-        if format.has(Feature::ValueFiles) {
-            self.engine.separate_values();
-        }
+        self.engine.set_format(format);
         self.lanes.broadcast(|| Input::Format(format));
     }
 }

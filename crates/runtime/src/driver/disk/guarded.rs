@@ -99,7 +99,6 @@ impl GuardedEngine {
         folder: &Path,
         options: &LsmOptions,
         peers: Peers,
-        format: ClusterFormat,
     ) -> Result<Self, EngineError> {
         let records = RecordsFile::new(folder);
         let kept = records.read();
@@ -130,7 +129,7 @@ impl GuardedEngine {
         });
         unless_missing(std::fs::remove_file(folder.join(SUSPECT))).map_err(failed)?;
         // Without the feature, a build that does not update the file may have run meanwhile.
-        if format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
+        if options.format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
         // The last run may have ended after it persisted the engine and before it wrote the file.
@@ -306,8 +305,8 @@ impl Engine for GuardedEngine {
         self.inner.stalled_keyspaces()
     }
 
-    fn separate_values(&self) {
-        self.inner.separate_values();
+    fn set_format(&self, format: ClusterFormat) {
+        self.inner.set_format(format);
     }
 
     fn reclaim_space(&self) {
@@ -402,7 +401,8 @@ mod tests {
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
     fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
-        GuardedEngine::open(folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
+        let options = LsmOptions { format: ClusterFormat::NEWEST, ..LsmOptions::default() };
+        GuardedEngine::open(folder, &options, peers)
     }
 
     fn write_one(folder: &Path) {
