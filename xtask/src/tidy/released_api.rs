@@ -75,7 +75,7 @@ fn describe(modules: &Modules, path: &[String]) -> impl Iterator<Item = String> 
             {
                 continue;
             }
-            lines.extend(block.trait_.iter().map(|(_, it, _)| format!("impl {}", text(it))));
+            lines.extend(block.trait_.iter().map(|(it, _)| format!("impl {}", text(it))));
             lines.extend(block.items.iter().filter_map(|item| match item {
                 ImplItem::Fn(it) if is_public(&it.vis) && !is_hidden(&it.attrs) => {
                     Some(signature(&it.sig))
@@ -118,7 +118,8 @@ fn shape(item: &Item) -> Vec<String> {
 fn signature(signature: &Signature) -> String {
     let Signature { asyncness, ident, generics, inputs, output, .. } = signature;
     let inputs = inputs.iter().map(|input| match input {
-        FnArg::Receiver(it) => it.ty.to_token_stream(),
+        // A caller sees no difference between `self` and `mut self`.
+        FnArg::Receiver(it) => syn::Receiver { mutability: None, ..it.clone() }.to_token_stream(),
         FnArg::Typed(it) => it.ty.to_token_stream(),
     });
     let bounds = &generics.where_clause;

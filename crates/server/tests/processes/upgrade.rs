@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use atoll_client::ClusterFormat;
-use sha2::{Digest as _, Sha256};
 
+use self::contents::digest;
 use crate::harness::{Cluster, Load, command, done, eventually};
 
 /// The commits of the releases, and their formats.
@@ -58,7 +58,7 @@ async fn check_contents(cluster: &Cluster) {
     for (keyspace, expected) in EXPORTS {
         done(cluster, &["export", "-k", keyspace, "export.jsonl"]).await;
         let export = std::fs::read(cluster.folder().join("export.jsonl")).expect("the export");
-        assert_eq!(format!("{:x}", Sha256::digest(export)), expected, "keyspace {keyspace}");
+        assert_eq!(digest(export), expected, "keyspace {keyspace}");
     }
 }
 
@@ -102,7 +102,6 @@ fn stdout(cluster: &Cluster, line: &str) -> String {
 }
 
 fn check_format_2_contents(cluster: &Cluster) {
-    let digest = |text: String| format!("{:x}", Sha256::digest(text));
     let json = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("JSON");
     for (keyspace, expected) in SCANS {
         let scan = stdout(cluster, &format!("scan -k {keyspace} -o json"));
@@ -187,7 +186,7 @@ async fn backup_is_made_from_the_data_of_each_release() {
     stdout(&cluster, &format!("put leased {}", stdout(&cluster, "get leased")));
     for (keyspace, expected) in EXPORTS {
         let export = stdout(&cluster, &format!("export -k {keyspace}"));
-        assert_eq!(format!("{:x}", Sha256::digest(export)), expected, "keyspace {keyspace}");
+        assert_eq!(digest(export), expected, "keyspace {keyspace}");
     }
 }
 

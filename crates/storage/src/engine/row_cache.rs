@@ -67,10 +67,9 @@ impl RowCache {
     /// A cache of at most `bytes`; 0 disables it.
     pub(super) fn new(bytes: u64) -> Self {
         let count = 1 << (bytes / PART_BYTES_MIN).clamp(1, PARTS_MAX).ilog2();
-        let rows = (bytes / count) as usize / (4 * ROW_OVERHEAD_BYTES);
         let parts = (0..count).map(|_| {
             let (hasher, lifecycle) = (RandomState::default(), DefaultLifecycle::default());
-            Mutex::new(Part::with(rows, bytes / count, RowWeight, hasher, lifecycle))
+            Mutex::new(Part::with(bytes / count, RowWeight, hasher, lifecycle))
         });
         Self { parts: parts.collect(), hasher: RandomState::default(), flushes: AtomicU64::new(0) }
     }

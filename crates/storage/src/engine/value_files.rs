@@ -67,7 +67,7 @@ pub(super) struct ValueStore {
 impl ValueStore {
     pub(super) fn new(options: &LsmOptions, open_files_max: u64) -> Self {
         let (hasher, lifecycle) = (RandomState::default(), DefaultLifecycle::default());
-        let open_files = Cache::with(open_files_max as usize, open_files_max, UnitWeighter, hasher, lifecycle);
+        let open_files = Cache::with(open_files_max, UnitWeighter, hasher, lifecycle);
         Self {
             format: options.format.0.into(),
             compresses: options.compression != Compression::None,

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 
+use digest_io::IoWrapper;
 use sha2::{Digest, Sha256};
 
 const MAGIC: u64 = 0xED0C_DAED;
@@ -45,10 +46,11 @@ impl Database {
                  data folder: use etcdctl snapshot save",
             ));
         }
-        let (bytes, mut sum, mut hash) = (size - HASH_BYTES, Sha256::new(), [0; 32]);
+        let (bytes, mut hash) = (size - HASH_BYTES, [0; 32]);
+        let mut sum = IoWrapper(Sha256::new());
         io::copy(&mut (&file).take(bytes), &mut sum)?;
         file.read_exact_at(&mut hash, bytes)?;
-        if sum.finalize()[..] != hash {
+        if sum.0.finalize()[..] != hash {
             return Err(invalid("it is damaged: its checksum is wrong"));
         }
         let (version, page_bytes) = (number(&first, 20, 4)?, number(&first, 24, 4)?);

@@ -1,6 +1,5 @@
 //! Password hashes: argon2id with 19 MiB and two passes.
 
-use argon2::password_hash::SaltString;
 use argon2::{Argon2, Params, PasswordHash, PasswordHasher as _, PasswordVerifier as _};
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{Password, Secret};
@@ -20,8 +19,8 @@ pub fn hash(password: &Secret) -> Result<Password, Failure> {
         let text = format!("password refused: it has {} bytes, not 1 to {BYTES_MAX}", bytes.len());
         return Err(Failure::new(Code::InvalidArgument, text));
     }
-    let salt = SaltString::encode_b64(&random::<16>()).expect("16 bytes are a valid salt");
-    let hash = Argon2::default().hash_password(bytes, &salt).expect("the lengths are valid");
+    let hash = Argon2::default().hash_password_with_salt(bytes, &random::<16>());
+    let hash = hash.expect("the lengths are valid");
     Ok(Password { hash: Secret::new(hash.to_string()), ..none() })
 }
 

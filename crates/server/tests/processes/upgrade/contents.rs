@@ -39,11 +39,11 @@ pub(super) async fn check_contents(nodes: &Nodes, contents: &Contents) {
         let fields = rows.map(|row| ["key", "value", "expires_at"].map(|name| field(&row[name])));
         let mut lines: Vec<_> = fields.map(|row| row.join("\t") + "\n").collect();
         lines.sort();
-        assert_eq!(digest(&lines.concat()), expected, "keyspace {keyspace}");
+        assert_eq!(digest(lines.concat()), expected, "keyspace {keyspace}");
     }
     assert_eq!(stdout(cluster, "counter get -k weak visits --copies quorum"), "41\n");
     assert_eq!(stdout(cluster, "set elements -k weak tags --copies quorum"), "blue\nred\n");
-    assert_eq!(digest(&stdout(cluster, "stream read events --from 1")), contents.events);
+    assert_eq!(digest(stdout(cluster, "stream read events --from 1")), contents.events);
     let user = object(cluster, "user list");
     assert_eq!((&user["user"], &user["roles"]), (&json!("app"), &json!(["reader"])));
 
@@ -113,9 +113,9 @@ pub(super) async fn check_waiter_and_lease(cluster: &Cluster) {
     assert_eq!(stdout(cluster, "scan --prefix leased"), "");
 }
 
-/// The SHA-256 of a text.
-pub(super) fn digest(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))
+/// The SHA-256 of a text, in hexadecimal digits.
+pub(super) fn digest(text: impl AsRef<[u8]>) -> String {
+    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The JSON object that a command prints.

@@ -76,10 +76,10 @@ pub(super) async fn check_keyspaces(nodes: &Nodes, contents: &Contents) {
         let scan = stdout(cluster, &format!("scan -k {keyspace} -o json"));
         let rows = scan.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
         let lines: Vec<_> = rows.map(|row| json!([row["key"], row["value"]]).to_string()).collect();
-        assert_eq!(digest(&(lines.join("\n") + "\n")), expected, "keyspace {keyspace}");
+        assert_eq!(digest(lines.join("\n") + "\n"), expected, "keyspace {keyspace}");
     }
     assert_eq!(stdout(cluster, "get -k large hits"), "42");
-    assert_eq!(digest(&stdout(cluster, "stream read -k large reminders")), REMINDERS);
+    assert_eq!(digest(stdout(cluster, "stream read -k large reminders")), REMINDERS);
     let info = object(cluster, "stream info -k large reminders").to_string();
     for field in [r#""cron":"0 9 29 2 *""#, r#""time_zone":"Europe/Berlin""#, r#""paused":true"#] {
         assert!(info.contains(field), "{info}");
