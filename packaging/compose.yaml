@@ -8,7 +8,7 @@
 name: atoll
 
 x-node: &node
-  image: atoll:0.5.0
+  image: atoll:0.6.0
   command: [serve, --insecure-listen, --bootstrap, "1=atoll-1,2=atoll-2,3=atoll-3"]
   restart: on-failure
 

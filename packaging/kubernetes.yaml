@@ -76,7 +76,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: atoll}
       containers:
         - name: atoll
-          image: atoll:0.5.0
+          image: atoll:0.6.0
           args: [serve, --config, /etc/atoll/atoll.toml]
           env:
             - name: ATOLL_NODE_ID

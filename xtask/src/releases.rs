@@ -9,8 +9,8 @@ use crate::cargo::{TEST_BUILD, cargo, require, target_folder};
 use crate::long_tests::process_tests;
 
 /// The commit of the last release.
-pub(crate) const LAST: &str = "4125f97";
-const OLDER: [&str; 5] = ["616c115", "dd5c1b4", "905dea4", "c7cf89e", "d4be55d"];
+pub(crate) const LAST: &str = "6499484";
+const OLDER: [&str; 6] = ["616c115", "dd5c1b4", "905dea4", "c7cf89e", "d4be55d", "4125f97"];
 
 pub(crate) fn build_last(root: &Path) -> Result<()> {
     build(root, &[LAST])

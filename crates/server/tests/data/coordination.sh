@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Writes format-N-coordination.tar.zst into the current folder: the data of three nodes in three
 # regions, with region policies, leases and held locks, after kill -9. From format 6 on, it
-# also has items that a user owns, and a job that waits for a retry. $1 is the binary of a release.
+# also has items that a user owns, and a job that waits for a retry. From format 7 on, it has a
+# postponed job and compressed large values. $1 is the binary of a release.
 set -euo pipefail
 atoll=$1 started=()
 trap 'kill -9 "${started[@]}" 2>/dev/null || true; rm -rf data ./*.out' EXIT
@@ -39,6 +40,24 @@ fi
 "$atoll" keyspace create prices --replicas 1 --home us --read-in ap
 "$atoll" keyspace create orders --home us --survive region
 for keyspace in users prices orders; do "$atoll" put -k $keyspace key "in $keyspace"; done
+
+if ((format >= 7)); then
+  post() { curl --silent --fail-with-body --json "$2" "http://$ATOLL_ENDPOINTS/v1/streams/$1"; }
+  "$atoll" stream create -k team reports --work
+  "$atoll" stream publish -k team reports yearly
+  consumer='"keyspace": "team", "stream": "reports", "consumer": "writer"'
+  join="\"join\": {$consumer, \"ttl_ms\": 60000}"
+  worker=$(post fetch "{$join}" | jq -e .worker)
+  token=$(post fetch "{$join, \"worker\": $worker}" | jq -e '.deliveries[0].token')
+  post postpone "{$consumer, \"offset\": 1, \"token\": $token, \"delay_ms\": 31536000000}"
+  post leave "{$consumer, \"worker\": $worker}"
+  "$atoll" stream jobs -k team reports --state delayed -o json
+
+  "$atoll" keyspace create pages
+  for page in 1 2 3; do "$atoll" put -k pages $page "$(seq -f "line %g of page $page" -s ', ' 200)"; done
+  # This writes the values to the files of each node's engine.
+  "$atoll" compact -k pages --defragment
+fi
 
 lease=$("$atoll" lease grant 1000000 -o json | jq -r .lease)
 "$atoll" put leased value --lease "$lease"

@@ -5,6 +5,7 @@ mod format_3;
 mod format_4;
 mod format_5;
 mod format_6;
+mod format_7;
 mod stopped_shard;
 
 use std::path::{Path, PathBuf};
@@ -17,13 +18,14 @@ use self::contents::digest;
 use crate::harness::{Cluster, Load, command, done, eventually};
 
 /// The commits of the releases, and their formats.
-const RELEASES: [(&str, u64); 6] = [
+const RELEASES: [(&str, u64); 7] = [
     ("616c115", 1),
     ("dd5c1b4", 2),
     ("905dea4", 3),
     ("c7cf89e", 4),
     ("d4be55d", 5),
     ("4125f97", 6),
+    ("6499484", 7),
 ];
 const LONG: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! What the data and the backups of formats 3 to 6 have in common.
+//! What the data and the backups of formats 3 to 7 have in common.
 
 use atoll_client::ClusterFormat;
 use serde_json::{Value, json};

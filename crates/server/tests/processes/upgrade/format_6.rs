@@ -27,7 +27,7 @@ const CONTENTS: Contents = Contents {
 
 /// `next` is incremental. Both backups are encrypted to the key beside them, which guards nothing
 /// else.
-const RESTORE: &str = "backup restore backups/next --identity backups/test.key";
+pub(super) const RESTORE: &str = "backup restore backups/next --identity backups/test.key";
 const MAIL_ERROR: &str = "exit code 3: no mail server";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,13 +35,13 @@ async fn data_opens_and_upgrades() {
     let cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-6-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     // A restore of the records that are new in format 6 does not need the upgrade.
     unpack("format-6-backup", &nodes.cluster.folder().join("backups"));
     stdout(&nodes.cluster, &format!("{RESTORE} --keyspace large --as restored"));
     check_invoices(&nodes.cluster, "restored");
     upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V6).await;
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
 }
@@ -51,7 +51,7 @@ async fn encrypted_chain_of_backups_is_restored() {
     let mut nodes = Nodes::start(3).await;
     unpack("format-6-backup", &nodes.cluster.folder().join("backups"));
     stdout(&nodes.cluster, RESTORE);
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
 }
@@ -70,8 +70,8 @@ async fn regions_locks_leases_owners_and_retries_are_kept() {
     cluster.check_sound();
 }
 
-async fn check_keyspaces(nodes: &Nodes) {
-    format_5::check_keyspaces(nodes, &CONTENTS).await;
+pub(super) async fn check_keyspaces(nodes: &Nodes, contents: &Contents) {
+    format_5::check_keyspaces(nodes, contents).await;
     check_invoices(&nodes.cluster, "large");
 }
 
@@ -88,14 +88,14 @@ fn check_invoices(cluster: &Cluster, keyspace: &str) {
 }
 
 /// The records of all these items name the user `app`, but only a lock's holder shows that.
-fn check_items_of_user(cluster: &Cluster) {
+pub(super) fn check_items_of_user(cluster: &Cluster) {
     assert_eq!(object(cluster, "lock -k team deploy --show")["holders"][0]["user"], "app");
     assert_eq!(object(cluster, "semaphore -k team slots --show")["limit"], 2);
     assert_eq!(object(cluster, "stream schedules -k team mail")["name"], "leap-day");
 }
 
 /// The job that has failed once keeps its error, and has one of its two tries left.
-async fn check_last_try(cluster: &Cluster) {
+pub(super) async fn check_last_try(cluster: &Cluster) {
     let jobs =
         |state: &str| stdout(cluster, &format!("stream jobs -k team mail --state {state} -o json"));
     // Its backoff is long over, but the shard may not have noted that yet.
