@@ -219,6 +219,20 @@ fn replicas_with_different_damage_repair_each_other() {
 }
 
 #[test]
+fn value_without_a_checksum_is_repaired_by_a_rebuild() {
+    for protocol in [Protocol::Raft, Protocol::PrimaryBackup, Protocol::Leaderless] {
+        let mut scene = Scene::new(protocol, 3);
+        scene.cluster.loses = Box::new(|_, _, message| {
+            assert!(!matches!(message.body, PeerBody::ValueRequest { .. }), "a useless request");
+            false
+        });
+        scene.engine().forget_checksums();
+        let (tree, key) = scene.damage();
+        assert!(scene.restarts(tree, &key), "{protocol:?}");
+    }
+}
+
+#[test]
 fn write_gets_the_damaged_value_from_the_history_of_a_peer() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let learner = scene.add_learner();

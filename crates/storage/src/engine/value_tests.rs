@@ -96,6 +96,34 @@ fn values_are_separated_only_once_that_is_allowed() {
 }
 
 #[test]
+fn copy_of_a_damaged_value_is_recognized_by_the_checksum_of_its_uncompressed_bytes() {
+    let with_checksums = Feature::UncompressedChecksums;
+    let compressible = Bytes::from(vec![9; 2000]);
+    for (format, value, is_recognized) in [
+        (with_checksums.format_before(), value(0, 1), true),
+        (with_checksums.format_before(), compressible.clone(), false),
+        (with_checksums.format(), value(0, 1), true),
+        (with_checksums.format(), compressible, true),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = LsmEngine::open(dir.path(), LsmOptions { format, ..options() }).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(TREE, "key", value.clone());
+        flush(&engine, batch);
+        drop(engine);
+        std::fs::write(&value_files(dir.path())[0], "").unwrap();
+
+        let Err(EngineError::DamagedValue(damaged)) = open(dir.path()).get(TREE, b"key") else {
+            panic!("the value is intact");
+        };
+        assert_eq!(damaged.is_same_as(&value), is_recognized, "format {format}");
+        let mut other = value.to_vec();
+        other[1999] ^= 1;
+        assert!(!damaged.is_same_as(&other), "format {format}");
+    }
+}
+
+#[test]
 fn oldest_values_go_as_whole_files_and_no_other_is_copied() {
     const BATCH: u32 = 80;
     let dir = tempfile::tempdir().unwrap();

@@ -15,10 +15,13 @@ const PROTOCOLS: [&str; 3] = ["raft", "primary-backup", "leaderless"];
 const WITH_ONE_COPY: [&str; 2] = ["raft", "leaderless"];
 const KEYS: u64 = 8;
 
-/// Large, and stored as it is, since it does not compress.
+/// A large value. It is stored as it is in the keyspace `raft`, and compressed in the others, where
+/// its first 1,000 bytes repeat.
 fn value(name: &str, number: u64) -> String {
     let mut rng = Rng::new(atoll_storage::engine::hash_128(name.as_bytes()) as u64 ^ number);
-    (0..4000).map(|_| char::from(b'0' + rng.below(64) as u8)).collect()
+    let period = if name == "raft" { 4000 } else { 1000 };
+    let text: String = (0..period).map(|_| char::from(b'0' + rng.below(64) as u8)).collect();
+    text.repeat(4000 / period)
 }
 
 /// A keyspace for each protocol, with large values.
