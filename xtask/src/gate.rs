@@ -86,7 +86,7 @@ struct Stage {
 pub(crate) enum Gate {
     /// `cargo x lint`: all that runs no test.
     Lint,
-    /// `cargo x check`. It needs no git history.
+    /// `cargo x check`. It needs no git history, and no lint that a later Rust could make stricter.
     Check,
     /// `cargo x ci`: all other tests.
     Ci,
@@ -113,7 +113,7 @@ const STAGES: &[Stage] = &[
     },
     Stage {
         gate: Gate::Check,
-        foreground: &[FORMAT, TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS],
+        foreground: &[TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS],
         background: &[],
     },
     Stage { gate: Gate::Ci, foreground: &[BUILD_LONG_TESTS], background: &[BUILD_TYPESCRIPT] },
