@@ -110,7 +110,7 @@ async fn write_in_order(client: Client) {
     let mut worker = client.stream("work").consumer("c").ttl(LONG).start().await.expect("a worker");
     // Stays unacknowledged, below all the others.
     let _first = worker.next().await;
-    for offset in 2_u64.. {
+    for offset in 2..u64::MAX {
         let text = || offset.to_string();
         let message = NewMessage { body: text().into(), ..NewMessage::default() };
         let publish = default.txn().put("published", text()).publish("work", message);

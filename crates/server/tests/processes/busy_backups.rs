@@ -99,7 +99,7 @@ fn repeat<F: Future<Output = ()> + Send>(
 ) {
     let client = client.clone();
     applications.spawn(async move {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             step(client.clone(), number).await;
         }
     });
@@ -114,10 +114,8 @@ async fn edited_stream_is_copied_once_and_fits_the_keys() {
         client.stream("bucket").pull_command(edit(step)).await.unwrap();
         client.keyspace("default").put("steps", (step + 1).to_string()).await.unwrap();
     });
-    eventually("the edits run", LONG, async || {
-        (steps(&client).await > 4).then_some(()).ok_or(String::new())
-    })
-    .await;
+    eventually("the edits run", LONG, async || (steps(&client).await > 4).ok_or(String::new()))
+        .await;
     let folder = cluster.folder().join("backup");
     client.backup(&folder).rate_limit(4 << 20).create(Interrupted::Restart).await.unwrap();
     assert!(applications.try_join_next().is_none(), "no write failed");
@@ -167,7 +165,7 @@ async fn backup_is_made_while_things_expire_and_streams_come_and_go() {
         stream.delete().await.unwrap();
     });
     eventually("messages grow old", LONG, async || {
-        (aging.describe().await.unwrap().first > 1).then_some(()).ok_or(String::new())
+        (aging.describe().await.unwrap().first > 1).ok_or(String::new())
     })
     .await;
     let backup = client.backup(cluster.folder().join("backup"));
@@ -256,7 +254,7 @@ async fn unacknowledged_messages_that_exceed_one_request_are_restored() {
     // All consumers have acknowledged only the message before their cursor.
     let kept: Vec<_> = (FIRST..FIRST + 1400).filter(|offset| *offset != FIRST + 1299).collect();
     eventually("the acknowledged message is removed", LONG, async || {
-        (offsets(&restored).await == kept).then_some(()).ok_or(String::new())
+        (offsets(&restored).await == kept).ok_or(String::new())
     })
     .await;
 }

@@ -25,7 +25,7 @@ async fn save_during_writes(dev: &DevCluster, client: &Client, keyspace: &str, f
     dev.run(&format!("stream create events -k {}", keyspace.name()));
     let writes = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(40));
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             ticks.tick().await;
             let keyspace = keyspace.clone();
             tokio::spawn(async move {

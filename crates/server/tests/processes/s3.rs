@@ -104,7 +104,7 @@ async fn jobs_read_and_write_objects_without_a_shared_folder() {
     for paths in ["--input s3://lake/ready", "--input s3://lake/jobs/large --output s3://lake/x"] {
         let waiting = setup.spawn("waiting", &format!("job run sort {paths}"), &[]);
         eventually("the job names the setting", LONG, async || {
-            waiting.said().contains("job_buckets").then_some(()).ok_or(waiting.said())
+            waiting.said().contains("job_buckets").ok_or(waiting.said())
         })
         .await;
     }
@@ -165,7 +165,7 @@ async fn backup_in_a_bucket_survives_an_interrupted_upload() {
     let mut first = setup.spawn("first", &format!("{create} --rate-limit 3MiB"), &[]);
     eventually("a part is uploaded", LONG, async || {
         let uploads = setup.s3.open_uploads();
-        uploads.contains("monday/shard-").then_some(()).ok_or(uploads)
+        uploads.contains("monday/shard-").ok_or(uploads)
     })
     .await;
     first.send(Signal::Stop);
@@ -200,7 +200,7 @@ async fn chain_made_under_writes_and_kills_restores_what_each_backup_saw() {
     let (orders, _) = setup.cluster.keyspace(&client, "orders", &["5"]).await;
     orders.put("kept", "").await.unwrap();
     let writer = tokio::spawn(async move {
-        for n in 0_u64.. {
+        for n in 0..u64::MAX {
             // A write may fail when the node is killed.
             let _ = orders.put((n * 7 % 1000).to_string(), n.to_string()).await;
             let _ = orders.delete((n * 3 % 1000).to_string()).await;
@@ -215,7 +215,7 @@ async fn chain_made_under_writes_and_kills_restores_what_each_backup_saw() {
             let killed = setup.spawn("killed", &format!("{create} --rate-limit 10"), &[]);
             eventually("the snapshot is taken", LONG, async || {
                 let progress = setup.s3.get(&format!("chain/{link}/progress.json"))?;
-                progress.contains("orders").then_some(()).ok_or(killed.said())
+                progress.contains("orders").ok_or(killed.said())
             })
             .await;
             drop(killed);

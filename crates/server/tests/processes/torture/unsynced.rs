@@ -138,8 +138,7 @@ fn unsynced(journal: &[u8]) -> BTreeMap<u64, Vec<Change<'_>>> {
     let mut rest = journal;
     let mut number = 0;
     while let Some((head, after)) = rest.split_at_checked(HEAD_BYTES) {
-        let words = head.chunks_exact(8).map(|w| w.try_into().map(u64::from_ne_bytes));
-        let words: Vec<u64> = words.map(|w| w.expect("eight bytes")).collect();
+        let words = Vec::from_iter(head.as_chunks().0.iter().copied().map(u64::from_ne_bytes));
         let &[magic, kind, inode, offset, length, count, covers] = words.as_slice() else {
             unreachable!("a head has seven words")
         };

@@ -68,7 +68,7 @@ async fn backup_is_made_under_load_before_the_upgrade() {
     let busy = client.keyspace("busy");
     busy.stream("log").create(Default::default()).await.expect("a stream");
     let writer = tokio::spawn(async move {
-        for next in 2_u64.. {
+        for next in 2..u64::MAX {
             let txn = busy.txn().put("next", next.to_string()).publish("log", Default::default());
             txn.commit().await.expect("a publish");
         }
