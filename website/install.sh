@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the site's generators into the folder $1. It needs micromamba, Python 3.11 with venv, and Node 20.
+# Installs the site's generators into the folder $1. It needs micromamba, Python 3.11 with venv, and Node 26.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 mkdir -p "$1"

@@ -22,7 +22,7 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       # The oldest Rust that Cargo.toml allows. A newer clippy would add lints without a change here.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests of full disks mount small file systems. The nodes keep their data in /dev/shm.
       options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     defaults:
@@ -44,6 +44,9 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq python3-venv default-jre-headless
       - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: actions/cache@v5
         with:
           path: ${{ env.ATOLL_TEST_RELEASES }}/atoll-*

@@ -1,6 +1,6 @@
 name: Release
 
-# A tag such as v0.5.0 makes a draft of a release. A start by hand only builds the packages.
+# A tag such as v0.6.0 makes a draft of a release. A start by hand only builds the packages.
 on:
   push:
     tags: ["v*"]
@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The glibc of this image limits the systems on which the packages run.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     defaults:
       run:
@@ -39,7 +39,7 @@ jobs:
         run: cargo x dist
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
       - name: Pack the TypeScript package
         run: |
           (cd typescript && npm ci --ignore-scripts && npm pack --pack-destination ../target/packages)

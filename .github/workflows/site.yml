@@ -22,12 +22,12 @@ jobs:
           persist-credentials: false
       - name: Toolchain
         run: |
-          rustup toolchain install 1.95 --profile minimal
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal
+          rustup default 1.100
       - uses: mamba-org/setup-micromamba@v3
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
       - name: Build the site and check its links
         run: cargo x docs
       - uses: actions/upload-pages-artifact@v5

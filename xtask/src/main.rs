@@ -47,7 +47,7 @@ while you edit:
 checks:
   changed  the steps of the gates that your change can break: [--since origin/main]
   lint     the first gate: formats, lints and types
-  check    the second gate: rustfmt, the rules of `tidy` and the quick tests
+  check    the second gate: the rules of `tidy` and the quick tests
   ci       the third gate: all other tests; `.ci/run` installs their programs and runs all gates
   soak     new seeds, generated input, applications and Spark: [--minutes 20] [--seed N]
 
@@ -59,7 +59,7 @@ parts of the gates:
   python   the Python package: lints, its released API, its wheel and the tests of the wheel;
            the examples of the manual; the packages of `dist`, from the builds of the tests
   typescript
-           the TypeScript package: its build, tsc, eslint, prettier and its tests; needs Node 20
+           the TypeScript package: its build, tsc, eslint, prettier and its tests; needs Node 26
   scenarios
            the same faults for the Rust, Python and TypeScript libraries
   upgrade  a rolling upgrade from the last release, built from the repository's history
@@ -69,7 +69,7 @@ parts of `soak`:
   torture  real processes under load with kills, power loss, pauses and partitions:
            [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   clients  applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
-  proxies  clients behind nginx and HAProxy; unpacks Debian's packages, and needs Node 20
+  proxies  clients behind nginx and HAProxy; unpacks Debian's packages, and needs Node 26
   spark    the Python package's data source in a local Spark cluster; needs Java 17
   website  builds the site as `docs` does; tries its search in Chromium, and its OpenAPI description
   image    builds the container image, and runs the nodes of the Kubernetes manifest; needs root
@@ -94,7 +94,7 @@ other tasks:
   background
            the steps that a gate runs beside its others, at the lowest priority: --stage N
   docs     the manual as a site with search and references, in target/website/site; needs micromamba,
-           Python 3.11 and Node 20: [--binary FILE] takes the help of this binary instead of a build
+           Python 3.11 and Node 26: [--binary FILE] takes the help of this binary instead of a build
   dist     the tarball, Debian package and wheel of a release, with checksums; takes half an hour:
            [--binary FILE] packs this binary instead of a build with profile-guided optimization
            [--wheel FILE] adds the binary to this wheel instead of an optimized build

@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_host_is_found() {
-        let version = "rustc 1.95.0\nbinary: rustc\nhost: x86_64-unknown-linux-gnu\n";
+        let version = "rustc 1.100.0\nbinary: rustc\nhost: x86_64-unknown-linux-gnu\n";
         assert_eq!(host_in(version), Some("x86_64-unknown-linux-gnu"));
         assert_eq!(host_in("rustc"), None);
     }
