@@ -33,7 +33,7 @@ impl Modules {
     pub(crate) fn parse(tree: &Tree) -> Result<Self> {
         let mut modules = BTreeMap::new();
         for (file, text) in tree.files() {
-            let source = file.strip_prefix("crates/").and_then(|it| it.strip_suffix(".rs"));
+            let source = file.strip_circumfix("crates/", ".rs");
             let Some((name, rest)) = source.and_then(|it| it.split_once("/src/")) else { continue };
             let mut path = vec![format!("atoll_{}", name.replace('-', "_"))];
             let parts = rest.split('/').filter(|it| !["lib", "main", "mod"].contains(it));

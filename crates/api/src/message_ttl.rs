@@ -78,7 +78,7 @@ pub fn format_seconds(seconds: u64) -> String {
 /// Parses a sequence of decimal numbers with units.
 fn nanos(text: &str) -> Option<u128> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut total) = (text.strip_prefix('+').unwrap_or(text), 0_u128);
+    let (mut rest, mut total) = (text.trim_prefix('+'), 0_u128);
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
         let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));

@@ -65,7 +65,7 @@ impl Histogram {
 }
 
 fn bucket(nanos: u64) -> usize {
-    let magnitude = (64 - nanos.leading_zeros()).saturating_sub(SUB_BITS + 1);
+    let magnitude = nanos.bit_width().saturating_sub(SUB_BITS + 1);
     ((u64::from(magnitude) << SUB_BITS) + (nanos >> magnitude)) as usize
 }
 

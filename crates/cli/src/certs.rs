@@ -130,8 +130,8 @@ impl Owner<'_> {
 
 fn check_host(host: &str) -> Result<(), Problem> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-    let name = host.strip_prefix("*.").unwrap_or(host);
-    let mut labels = name.strip_suffix('.').unwrap_or(name).split('.');
+    let name = host.trim_prefix("*.");
+    let mut labels = name.trim_suffix('.').split('.');
     if host.parse::<IpAddr>().is_ok() || labels.all(|it| !it.is_empty() && it.chars().all(fits)) {
         return Ok(());
     }

@@ -32,8 +32,7 @@ impl FromStr for PastTime {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let age =
-            quantity::duration(text.strip_suffix("ago").unwrap_or(text).trim_start_matches('-'));
+        let age = quantity::duration(text.trim_suffix("ago").trim_start_matches('-'));
         age.map(Self::Ago).or_else(|_| rfc3339(text).map(Self::At)).map_err(|_| {
             "expected an age with its unit, like 10m, or a date and time with its zone, like \
              2030-01-31T09:00:00Z or 2030-01-31T10:00:00+01:00"

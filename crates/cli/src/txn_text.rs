@@ -83,7 +83,7 @@ pub(super) fn build(text: &str, home: &Keyspace) -> Result<Txn, Problem> {
         let words = words(line).map_err(refuse)?;
         let [first, rest @ ..] = &words[..] else { continue };
         let first = &Bytes::from(first.to_ascii_lowercase());
-        let heading = match (first.strip_suffix(b":").unwrap_or(first), rest) {
+        let heading = match (first.trim_suffix(b":"), rest) {
             (b"compare" | b"if", []) => Some(Part::Compare),
             (b"then", []) => Some(Part::Then),
             (b"else", []) => Some(Part::Else),

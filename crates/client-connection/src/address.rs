@@ -15,7 +15,7 @@ pub fn plain(given: &str, has_tls: HasTls) -> Result<&str, Failure> {
     };
     let is_https = scheme.eq_ignore_ascii_case("https");
     if scheme.eq_ignore_ascii_case("http") || (is_https && has_tls == HasTls::Yes) {
-        return Ok(rest.strip_suffix('/').unwrap_or(rest));
+        return Ok(rest.trim_suffix('/'));
     }
     let text = match is_https {
         true => format!("\"{address}\" requires TLS, but no certificates are configured"),

@@ -39,7 +39,7 @@ pub fn has_silent_nodes(waiting_for: &str) -> bool {
 /// Whether a primary has the members of its descriptor, and waits only for a backup to catch up.
 #[must_use]
 pub fn waits_for_backup(waiting_for: &str) -> bool {
-    let node = waiting_for.strip_prefix("node ").and_then(|it| it.strip_suffix(" to be in sync"));
+    let node = waiting_for.strip_circumfix("node ", " to be in sync");
     node.is_some_and(|it| it.parse::<u64>().is_ok())
 }
 

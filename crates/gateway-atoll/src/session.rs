@@ -678,7 +678,7 @@ fn result_bytes(result: &TxnResult) -> usize {
 /// message.
 fn event_bytes(event: &Event) -> usize {
     const FRAME: usize = 16;
-    let number = |n: u64| 1 + (64 - (n | 1).leading_zeros() as usize).div_ceil(7);
+    let number = |n: u64| 1 + ((n | 1).bit_width() as usize).div_ceil(7);
     let pair = |record: &Record| {
         let Record { mod_revision, create_revision, version, lease, value } = record;
         let lease = lease.unwrap_or_default().0;

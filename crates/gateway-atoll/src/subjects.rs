@@ -103,10 +103,7 @@ impl GrpcSubscriber {
     }
 
     /// Queues a heartbeat at each interval, unless other responses wait.
-    async fn send_heartbeats(
-        &self,
-        mut intervals: watch::Receiver<Option<Duration>>,
-    ) -> std::convert::Infallible {
+    async fn send_heartbeats(&self, mut intervals: watch::Receiver<Option<Duration>>) -> ! {
         loop {
             let interval = *intervals.borrow_and_update();
             let is_due = unless_silent(interval, intervals.changed()).await.is_none();

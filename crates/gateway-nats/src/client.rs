@@ -1,5 +1,6 @@
 //! Encodes and buffers messages for a NATS subscriber.
 
+use std::fmt::NumBuffer;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
@@ -86,12 +87,12 @@ fn write_message(buffer: &mut Vec<u8>, name: &str, message: &Message<'_>, has_he
         put(message.reply.as_bytes());
         put(b" ");
     }
-    let mut digits = itoa::Buffer::new();
+    let mut digits = NumBuffer::new();
     if !headers.is_empty() {
-        put(digits.format(headers.len()).as_bytes());
+        put(headers.len().format_into(&mut digits).as_bytes());
         put(b" ");
     }
-    put(digits.format(headers.len() + message.payload.len()).as_bytes());
+    put((headers.len() + message.payload.len()).format_into(&mut digits).as_bytes());
     put(b"\r\n");
     put(headers);
     put(message.payload);

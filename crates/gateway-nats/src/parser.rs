@@ -40,7 +40,7 @@ pub(super) fn line(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, ProtocolError
     match window.iter().position(|byte| *byte == b'\n') {
         Some(end) => {
             let line = &window[..end];
-            Ok(Some((line.strip_suffix(b"\r").unwrap_or(line), end + 1)))
+            Ok(Some((line.trim_suffix(b"\r"), end + 1)))
         }
         None if window.len() == LINE_BYTES_MAX => Err(ProtocolError::LineTooLong),
         None => Ok(None),

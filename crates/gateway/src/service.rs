@@ -1,6 +1,5 @@
 //! The general path: passes each call through the access check to tonic's routing.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -161,8 +160,8 @@ impl Service {
 
 impl hyper::service::Service<http::Request<Incoming>> for Service {
     type Response = http::Response<OutgoingBody>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, !>> + Send>>;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
         let request = request.map(Body::new);

@@ -3,7 +3,6 @@
 //! The service counts as started when its ports are open and its log is read, not when it has a
 //! leader: otherwise starting the first node of a cluster would block until the second one runs.
 
-use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 
@@ -27,7 +26,7 @@ impl Notifier {
     }
 
     /// Reports that the node has started, then each change of what `/ready` returns.
-    pub(crate) async fn report_status(&self, ctx: &NodeContext) -> Infallible {
+    pub(crate) async fn report_status(&self, ctx: &NodeContext) -> ! {
         let mut readiness = ctx.catalog.readiness();
         let mut reported = String::new();
         loop {

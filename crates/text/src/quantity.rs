@@ -70,7 +70,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn split_number(text: &str) -> (&str, &str) {
-    let text = text.strip_prefix('+').unwrap_or(text);
+    let text = text.trim_prefix('+');
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.' || c == '_');
     (&text[..text.len() - rest.len()], rest.trim_start())
 }

@@ -10,7 +10,6 @@
 //!
 //! If a request has a [`ResponseSlot`], its responses go there instead of to tonic.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -56,7 +55,7 @@ struct MessageLimits {
 }
 
 type Method = dyn Fn(http::Request<Body>, MessageLimits) -> HttpFuture + Send + Sync;
-type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
+type HttpFuture = BoxFuture<http::Response<Body>, !>;
 
 /// A method that takes one message, which is not yet decoded.
 type UntypedMethod = dyn Fn(Request<Bytes>) -> UntypedFuture + Send + Sync;
@@ -239,10 +238,10 @@ where
     B: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = HttpFuture;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -87,7 +87,7 @@ const TABLES: &[&str] = &["dependencies", "dev-dependencies", "build-dependencie
 
 pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
     for (path, text) in tree.files() {
-        let name = path.strip_prefix("crates/").and_then(|p| p.strip_suffix("/Cargo.toml"));
+        let name = path.strip_circumfix("crates/", "/Cargo.toml");
         let Some(name) = name.filter(|name| !name.contains('/')) else { continue };
         let mut refuse = |text: String| found.push(Finding::new("layers", path, 0, text));
         let Some(layer) = layer_of(name) else {

@@ -38,7 +38,7 @@ pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
     let root = tree.get("clippy.toml").and_then(|text| text.parse::<Table>().ok());
     for (path, text) in tree.files() {
         let Some(name) = path.strip_suffix("/clippy.toml") else { continue };
-        let name = name.strip_prefix("crates/").unwrap_or(name);
+        let name = name.trim_prefix("crates/");
         let mut refuse = |text: String| found.push(Finding::new("lint-parity", path, 0, text));
         let Ok(own) = text.parse::<Table>() else {
             refuse("is not valid TOML".into());

@@ -43,7 +43,7 @@ impl Bundle {
             let text = format!("{} exists: remove it, or give another name", path.display());
             return Err(Problem::usage(text));
         }
-        let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
+        let folder = path.parent().filter(|it| !it.is_empty());
         let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))
             .map_err(Problem::file("creation of", path))?;
         Ok(Self { path: path.to_owned(), file, sections: Map::new(), missing: Map::new() })

@@ -62,7 +62,7 @@ impl Target {
             return stream(File::options().append(true).open(path)?);
         }
         let path = resolve_links(path)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        let folder = path.parent().filter(|folder| !folder.is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         let mode = old.as_ref().map_or(NEW_FILE_MODE, |old| old.mode() & 0o777);
         let mut prefix = std::ffi::OsString::from(".");
@@ -183,7 +183,7 @@ fn put_in_place(mut file: NamedTempFile, path: &Path, old: Option<&Metadata>) ->
         file.as_file_mut().set_permissions(old.permissions())?;
     }
     file.persist(path).map_err(|e| e.error)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = path.parent().filter(|folder| !folder.is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
 

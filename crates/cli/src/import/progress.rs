@@ -217,7 +217,7 @@ impl ProgressFile {
         file.write_all(&serde_json::to_vec(&self.contents)?)?;
         file.sync_data()?;
         fs::rename(&temporary, path)?;
-        let folder = path.parent().filter(|p| !p.as_os_str().is_empty());
+        let folder = path.parent().filter(|p| !p.is_empty());
         File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
     }
 

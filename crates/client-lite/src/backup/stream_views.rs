@@ -10,7 +10,6 @@
 //! have grown old. No write in the snapshot can follow from such a change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -183,7 +182,7 @@ impl Views {
     }
 
     /// A view may wait for its turn or for the rate limit. If one is lost, its next read fails.
-    async fn keep_open(&self) -> Infallible {
+    async fn keep_open(&self) -> ! {
         let mut ticks = tokio::time::interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
         loop {
             ticks.tick().await;

@@ -5,7 +5,6 @@
 //! compacted, the range's entries are dropped and new tasks take over. When the keyspace is renamed,
 //! dropped or replaced, all entries are dropped, and the cache follows the next one with its name.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -112,7 +111,7 @@ impl RangeWatch {
         (self.keys, starting)
     }
 
-    async fn follow(&self, starting: &mut Starting) -> Result<Infallible, Failure> {
+    async fn follow(&self, starting: &mut Starting) -> Result<!, Failure> {
         let inner = self.shared.keyspace.inner();
         let first = PartKey { keyspace: self.id, key: self.keys.start().clone() };
         let (mut from, mut call) = (None, Call::read().ending_if_moved());
@@ -131,7 +130,7 @@ impl RangeWatch {
         route: &Route,
         from: &mut Option<Revision>,
         starting: &mut Starting,
-    ) -> Result<Infallible, Failure> {
+    ) -> Result<!, Failure> {
         let stream = self.connect(route, *from)?;
         let item = timeout(ATTEMPT_TIMEOUT, stream.next()).await;
         self.on_item(item.map_err(|_| late("the watch started"))?, from)?;
@@ -179,7 +178,7 @@ impl RangeWatch {
     }
 
     /// Sends one check at once, then one at a time when gets need them.
-    async fn check(&self, route: &Route) -> Result<Infallible, Failure> {
+    async fn check(&self, route: &Route) -> Result<!, Failure> {
         let mut confirmed = self.checks.confirmed.subscribe();
         loop {
             let (sent, deadline) = (now(), Instant::now() + ATTEMPT_TIMEOUT);

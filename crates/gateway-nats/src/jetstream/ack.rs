@@ -4,6 +4,8 @@
 //! accounts, and the keyspace stands for the account (JETSTREAM-7):
 //! `$JS.ACK._.<keyspace>.<stream>.<consumer>.<deliveries>.<offset>.<sequence>.<time>.<pending>._`.
 
+use std::fmt::NumBuffer;
+
 use atoll_client::Message;
 use atoll_client::pull::{Sent, Verdict};
 use atoll_cluster::auth::JETSTREAM_DEFAULT;
@@ -59,10 +61,10 @@ impl<'a> Ack<'a> {
             subject.extend(["_.", keyspace.replace('.', DOT).as_str(), "."]);
         }
         subject.extend([stream, ".", consumer]);
-        let mut digits = itoa::Buffer::new();
+        let mut digits = NumBuffer::new();
         for number in [deliveries, offset, sequence, time, pending] {
             subject.push('.');
-            subject.push_str(digits.format(number));
+            subject.push_str(number.format_into(&mut digits));
         }
         if has_account {
             subject.push_str("._");

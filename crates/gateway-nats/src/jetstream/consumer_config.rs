@@ -146,7 +146,7 @@ impl ConsumerConfig {
         self.check_filters()?;
         self.start()?;
         self.check_limits(limits)?;
-        let percent = self.sample_freq.strip_suffix('%').unwrap_or(&self.sample_freq);
+        let percent = self.sample_freq.trim_suffix('%');
         let is_invalid = !self.sample_freq.is_empty() && percent.parse::<u32>().is_err();
         let not_percent = format!(
             "failed to parse consumer sampling configuration: {percent:.64} is no percentage"

@@ -86,7 +86,7 @@ pub(super) fn refused(code: Code, text: String) -> Status {
 
 /// Reads a request. An empty text is an empty message.
 pub(super) fn read(schema: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
+    let text = text.trim_prefix(BYTE_ORDER_MARK);
     if text.trim_ascii().is_empty() {
         return Ok(DynamicMessage::new(schema));
     }

@@ -23,7 +23,7 @@ impl Decimal {
         };
         let text = std::str::from_utf8(value).unwrap_or_default().trim();
         let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let unsigned = number.strip_prefix(['+', '-', '\u{2212}']).unwrap_or(number);
+        let unsigned = number.trim_prefix(['+', '-', '\u{2212}']);
         let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
         let digits = || whole.bytes().chain(fraction.bytes());
         let is_number = digits().next().is_some() && digits().all(|byte| byte.is_ascii_digit());

@@ -227,7 +227,7 @@ fn is_volume(folder: &Path) -> bool {
 }
 
 fn sync_folder(path: &Path) -> Result<(), JobError> {
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    let path = if path.is_empty() { Path::new(".") } else { path };
     let synced = File::open(path).and_then(|folder| folder.sync_all());
     synced.map_err(JobError::io("sync", path))
 }

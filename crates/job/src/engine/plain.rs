@@ -64,7 +64,7 @@ pub(crate) fn run(
             match (&map, &reduce) {
                 (Map::Program(_), None) => output.extend_from_slice(&[line, b"\n"].concat()),
                 (Map::Grep(regex), _) => {
-                    if regex.is_match(line.strip_suffix(b"\r").unwrap_or(line)) {
+                    if regex.is_match(line.trim_suffix(b"\r")) {
                         output.extend_from_slice(&[line, b"\n"].concat());
                     }
                 }
@@ -154,7 +154,7 @@ fn map_line(
         }
         Map::ExactLines | Map::Lines => pairs.push((line.to_vec(), None)),
         _ => {
-            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            let line = line.trim_suffix(b"\r");
             let mut fields = line.splitn(key_fields as usize + 1, |byte| *byte == b'\t');
             let key = fields.by_ref().take(key_fields as usize).collect::<Vec<_>>().join(&b'\t');
             let mut value = fields.next().map(<[u8]>::to_vec);

@@ -246,7 +246,6 @@ const _: () = assert!(PADDING >= PREFIX, "prefixes are loaded whole");
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::convert::Infallible;
 
     use proptest::prelude::*;
 
@@ -262,7 +261,7 @@ mod tests {
                 assert!(last.as_deref().is_none_or(|last| last < key), "sorted, each key once");
                 last = Some(key.to_vec());
                 *totals.entry(key.to_vec()).or_default() += i128::from(total);
-                Ok::<(), Infallible>(())
+                Ok::<(), !>(())
             });
             sorted.expect("infallible");
             assert!(table.is_empty());

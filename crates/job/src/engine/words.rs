@@ -65,8 +65,6 @@ fn white_space(chunk: &[u8; CHUNK]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -78,7 +76,7 @@ mod tests {
         let mut found = Vec::new();
         let words = for_each_word(&padded, text.len(), |from, to| {
             found.push(text[from..to].to_vec());
-            Ok::<(), Infallible>(())
+            Ok::<(), !>(())
         });
         words.expect("infallible");
         found

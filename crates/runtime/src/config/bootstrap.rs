@@ -114,7 +114,7 @@ fn member(entry: &str) -> Result<Member, String> {
 
 /// Whether a text is a host without ports. A lone port is not, nor are entries with a wrong separator.
 fn is_host(text: &str) -> bool {
-    if let Some(address) = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+    if let Some(address) = text.strip_circumfix('[', ']') {
         return address.parse::<Ipv6Addr>().is_ok();
     }
     text.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))

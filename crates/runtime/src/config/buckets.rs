@@ -31,7 +31,7 @@ impl FromStr for Buckets {
     type Err = String;
 
     fn from_str(list: &str) -> Result<Self, String> {
-        let prefix = |entry: &str| match entry.strip_prefix(SCHEME).unwrap_or(entry) {
+        let prefix = |entry: &str| match entry.trim_prefix(SCHEME) {
             "*" => Ok(SCHEME.to_owned()),
             name if name.contains(['*', '{', '}']) => Err(format!("{entry} has a wildcard")),
             name if !is_bucket(name.split('/').next().unwrap_or_default()) => {

@@ -338,7 +338,7 @@ fn check_combination(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> 
 
 fn certificates(config: &NodeConfig) -> Result<Option<Tls>, String> {
     let folders = [&config.tls_dir, &config.peer_tls_dir];
-    let (clients, peers) = match folders.map(|dir| (!dir.as_os_str().is_empty()).then_some(dir)) {
+    let (clients, peers) = match folders.map(|dir| (!dir.is_empty()).then_some(dir)) {
         [None, None] => return Ok(None),
         [None, Some(_)] => return Err("peer_tls_dir is given without tls_dir".to_owned()),
         [Some(clients), peers] => (clients, peers.unwrap_or(clients)),

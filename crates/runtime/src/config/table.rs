@@ -679,7 +679,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
             let names = v.split(',').map(str::trim).filter(|name| !name.is_empty());
             c.job_variables = names.map(str::to_owned).collect();
             let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '_';
-            let mut names = c.job_variables.iter().map(|it| it.strip_suffix('*').unwrap_or(it));
+            let mut names = c.job_variables.iter().map(|it| it.trim_suffix('*'));
             let bad = names.find(|name| name.contains(is_other));
             bad.map_or(Ok(()), |name| Err(format!("{name:?} is not the name of a variable")))
         },

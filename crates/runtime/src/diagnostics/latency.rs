@@ -47,7 +47,7 @@ impl Latencies {
             all.len() - 1
         });
         let micros = took.as_micros() as u64;
-        let bucket = u64::BITS - (micros.saturating_sub(1) >> FIRST_BOUND_BITS).leading_zeros();
+        let bucket = (micros.saturating_sub(1) >> FIRST_BOUND_BITS).bit_width();
         all[at].micros += micros * count;
         all[at].counts[(bucket as usize).min(BUCKETS - 1)] += count;
     }

@@ -304,7 +304,7 @@ fn pair(line: &[u8], format: LineFormat, revision: Revision) -> Result<KeyValue,
     if line.len() > LINE_BYTES_MAX {
         return Err(format!("is longer than {LINE_BYTES_MAX} bytes"));
     }
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    let line = line.trim_suffix(b"\n");
     let mut fields = line.splitn(2, |byte| *byte == b'\t').map(|field| format.decode(field));
     let (key, value) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
     if key.is_empty() {

@@ -1,7 +1,6 @@
 //! Follows the cluster's jobs, claims tasks for free slots, and commits results.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -372,7 +371,7 @@ impl<'a> Worker<'a> {
 }
 
 /// Runs beside the attempt, since the worker may be waiting for the cluster that it has lost.
-async fn cancel_when_lost(lease: Option<Arc<Lease>>, progress: Arc<Progress>) -> Infallible {
+async fn cancel_when_lost(lease: Option<Arc<Lease>>, progress: Arc<Progress>) -> ! {
     if let Some(lease) = lease {
         lease.lost().await;
         progress.cancel();

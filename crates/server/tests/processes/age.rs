@@ -152,7 +152,7 @@ async fn records_of_dropped_shards_go_once_the_last_node_has_deleted_its_replica
     eventually("two nodes have confirmed the drop", LONG, async || {
         let (_, said) =
             cluster.run(&["scan", "-k", "system", "--prefix", "balance/cleaned/"]).await;
-        (said.matches("balance/cleaned/").count() == 2).then_some(()).ok_or(said)
+        (said.matches("balance/cleaned/").count() == 2).ok_or(said)
     })
     .await;
     metric(&cluster, &[1, 2], "atoll_catalog_shard_records ", 132..).await;

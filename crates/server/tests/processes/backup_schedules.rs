@@ -87,7 +87,7 @@ async fn schedule_outlives_a_frozen_node_and_removes_old_backups() {
     reaches(&client, "often", |it| good_node(it).is_some_and(|node| node != frozen)).await;
     cluster.send(frozen, Signal::Continue);
     eventually("the oldest backup is removed", LONG, async || {
-        (!oldest.exists()).then_some(()).ok_or(format!("{:?}", client.catalog().balance()))
+        (!oldest.exists()).ok_or(format!("{:?}", client.catalog().balance()))
     })
     .await;
 
@@ -103,7 +103,7 @@ async fn schedule_outlives_a_frozen_node_and_removes_old_backups() {
             verify(&shared.path().join(name(backup))).map_err(|it| it.to_string())?;
         }
         let is_kept = all.len() > 3 && name(&all[0]) == "manual";
-        is_kept.then_some(()).ok_or(format!("{all:?}"))
+        is_kept.ok_or(format!("{all:?}"))
     })
     .await;
     cluster.check_sound();
@@ -157,7 +157,7 @@ async fn schedule_removes_old_backups_also_while_its_runs_fail() {
     client.add_schedule(&failing).await.unwrap();
     eventually("only the newest backup is left", LONG, async || {
         let all = complete(&cluster, &failing.location, &[]).await;
-        (all.len() == 1).then_some(()).ok_or(format!("{all:?}"))
+        (all.len() == 1).ok_or(format!("{all:?}"))
     })
     .await;
     assert_eq!(reaches(&client, "full", Schedule::has_failed).await.good_at, None);
@@ -173,7 +173,7 @@ async fn schedule_keeps_to_the_allowed_folders_and_regions() {
     let cluster = start(&[node("us"), node("eu")]).await;
     let client = cluster.client(LONG).await;
     eventually("the regions are recorded", LONG, async || {
-        (client.catalog().balance().regions().count() == 2).then_some(()).ok_or(String::new())
+        (client.catalog().balance().regions().count() == 2).ok_or(String::new())
     })
     .await;
     client.balance(|it| it.join_delay = Duration::ZERO).await.unwrap();
@@ -230,7 +230,7 @@ async fn schedule_saves_the_rest_and_catches_up_when_a_keyspace_returns() {
     eventually("a backup of everything names what is unavailable", LONG, async || {
         let all = format!("{location}/failed");
         let (code, said) = cluster.run(&["backup", "create", &all, "--timeout=2"]).await;
-        (code == 4 && said.contains("--exclude scratch")).then_some(()).ok_or(said)
+        (code == 4 && said.contains("--exclude scratch")).ok_or(said)
     })
     .await;
 
@@ -319,7 +319,7 @@ async fn schedule_needs_root_and_its_encrypted_backups_no_user() {
         let all = complete(&target, location, &[]).await;
         let is_marked = all.iter().all(|it| name(it) != last);
         let chains = all.iter().filter(|it| it["kind"] == "full" && name(it) > last.as_str());
-        (is_marked && chains.count() > 0).then_some(()).ok_or(format!("{all:?}"))
+        (is_marked && chains.count() > 0).ok_or(format!("{all:?}"))
     })
     .await;
 }

@@ -92,7 +92,7 @@ async fn move_rate_delays_snapshots_and_metrics_show_the_move() {
     eventually("the log is compacted", LONG, async || {
         client.keyspace("default").put("k", "v").await.map_err(|f| f.to_string())?;
         let replicas = client.replicas_of(NodeId(1)).await.map_err(|f| f.to_string())?;
-        (replicas[1].first_index.0 > 2).then_some(()).ok_or(format!("{replicas:?}"))
+        (replicas[1].first_index.0 > 2).ok_or(format!("{replicas:?}"))
     })
     .await;
     cluster.join_node(&client).await;
@@ -121,7 +121,7 @@ async fn joined_node_is_filled_and_planner_is_drained() {
     let follow = ["cluster", "moves", "--follow", "--endpoints", &cluster.endpoints()];
     let follow = Process::start(cluster.folder(), "moves", &follow.map(str::to_owned));
     let printed = async |words: &str| {
-        let probe = async || follow.said().contains(words).then_some(()).ok_or(follow.said());
+        let probe = async || follow.said().contains(words).ok_or(follow.said());
         eventually(words, LONG, probe).await;
     };
     printed("no moves in progress").await;
@@ -130,7 +130,7 @@ async fn joined_node_is_filled_and_planner_is_drained() {
     settled(&client, "node 4 has its share", |shards| on_new(shards) == 4).await;
     eventually("node 4 leads a shard", LONG, async || {
         let replicas = client.replicas_of(NodeId(4)).await.map_err(|f| f.to_string())?;
-        replicas.iter().any(|r| r.state == "leader").then_some(()).ok_or(format!("{replicas:?}"))
+        replicas.iter().any(|r| r.state == "leader").ok_or(format!("{replicas:?}"))
     })
     .await;
     printed("to 4 (rebalance)  done").await;
@@ -240,7 +240,7 @@ async fn busy_shard_splits() {
         for i in 0..100 {
             keyspace.get(format!("{i:02}")).await.expect("a get");
         }
-        (client.catalog().descriptors().count() > 2).then_some(()).ok_or("one shard".to_owned())
+        (client.catalog().descriptors().count() > 2).ok_or("one shard".to_owned())
     })
     .await;
 }
@@ -287,7 +287,7 @@ async fn hot_shards_of_one_node_get_other_leaders() {
     eventually("the load is reported", LONG, async || {
         read().await;
         let said = done(&cluster, &["cluster", "hot"]).await;
-        said.contains("times the mean load; balancing is off").then_some(()).ok_or(said)
+        said.contains("times the mean load; balancing is off").ok_or(said)
     })
     .await;
     let mut feed = client.follow_moves();
@@ -299,7 +299,7 @@ async fn hot_shards_of_one_node_get_other_leaders() {
             let (usage, traffic) = client.usage_and_traffic().await.map_err(|f| f.to_string())?;
             let leaders: BTreeSet<_> =
                 shards.iter().map(|d| usage.shards[&d.shard].leader).collect();
-            (leaders.len() == 3 && !traffic.is_empty()).then_some(()).ok_or(format!("{usage:?}"))
+            (leaders.len() == 3 && !traffic.is_empty()).ok_or(format!("{usage:?}"))
         })
         .await;
     };

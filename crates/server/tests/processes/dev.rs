@@ -101,10 +101,7 @@ async fn signal_during_startup_stops_cleanly() {
     let args = args(folder.path(), ports.reserve_row(PORTS));
     let mut process = Process::start(folder.path(), "early", &args);
     let first = folder.path().join("data/node-1");
-    eventually("a node begins", LONG, async || {
-        first.exists().then_some(()).ok_or_else(|| process.said())
-    })
-    .await;
+    eventually("a node begins", LONG, async || first.exists().ok_or_else(|| process.said())).await;
     process.send(Signal::Terminate);
     assert_eq!(process.exit_code(LONG).await, 0, "{}", process.said());
 }

@@ -259,7 +259,7 @@ async fn writes_continue_until_a_majority_is_full() {
     let catalog = client.newest_catalog().await.expect("the catalog");
     for shard in catalog.descriptors().filter(|it| !it.protocol.is_hashed()) {
         eventually("the full node leads nothing", LONG, async || {
-            (leader(&client, shard.shard).await != 1).then_some(()).ok_or(format!("{shard:?}"))
+            (leader(&client, shard.shard).await != 1).ok_or(format!("{shard:?}"))
         })
         .await;
     }
@@ -305,7 +305,7 @@ async fn full_disk_drops_history_only_when_keys_end() {
     done(&cluster, &["lease", "revoke", &lease.id().to_string()]).await;
     eventually("the history is dropped", LONG, async || {
         let (_, said) = cluster.run(&["get", "key", "--at", &first]).await;
-        said.contains("compacted").then_some(()).ok_or(said)
+        said.contains("compacted").ok_or(said)
     })
     .await;
 }
@@ -372,14 +372,14 @@ async fn recover_with_little_space(keyspaces: &[&str], prefixes: &[&str]) {
         let _ = client.check_cluster().shard(first_shard, None).no_repair().run().await;
         let has = |node, name| cluster.data(node).join(name).exists();
         let is_replaced = |node| has(node, "engine.damaged") && has(node, "engine");
-        [1, 2].into_iter().all(is_replaced).then_some(()).ok_or_else(String::new)
+        [1, 2].into_iter().all(is_replaced).ok_or_else(String::new)
     })
     .await;
     disk.make_room();
     eventually("all replicas are equal", LONG, async || {
         cluster.check_sound();
         let report = client.check_cluster().no_repair().run().await.map_err(|e| e.to_string())?;
-        report.findings.is_empty().then_some(()).ok_or(format!("{report:?}"))
+        report.findings.is_empty().ok_or(format!("{report:?}"))
     })
     .await;
     assert!(cluster.data(1).join("engine.damaged/COPIED").exists());

@@ -295,7 +295,7 @@ async fn older_copy_of_a_folder_is_refused() {
             let before = std::fs::read(&file).ok();
             eventually("the generation rises", LONG, async || {
                 keyspace.put("k", "v").await.map_err(|f| f.to_string())?;
-                (std::fs::read(&file).ok() != before).then_some(()).ok_or_else(String::new)
+                (std::fs::read(&file).ok() != before).ok_or_else(String::new)
             })
             .await;
         }

@@ -83,7 +83,7 @@ async fn reads_stay_in_the_region_and_the_home_coordinates() {
             prices.get_stale("a", None).await.unwrap();
         }
         let [eu, us] = [requests()[0] - eu, requests()[1] - us];
-        (us >= READS && eu < READS / 2).then_some(()).ok_or(format!("eu {eu}, us {us}"))
+        (us >= READS && eu < READS / 2).ok_or(format!("eu {eu}, us {us}"))
     })
     .await;
 }
@@ -133,7 +133,7 @@ async fn gateway_reads_near_and_transactions_outlast_their_coordinator() {
         write().await.unwrap();
         written += 1;
         let coordinated = counter(&client, 1, "atoll_transactions_coordinated_total");
-        (coordinated > 0).then_some(()).ok_or_else(String::new)
+        (coordinated > 0).ok_or_else(String::new)
     })
     .await;
 

@@ -77,7 +77,7 @@ async fn partitions_take_turns_and_a_follower_starts_at_its_time() {
         bytes += if *count <= 4 { message.unwrap().cost() as usize } else { 0 };
     }
     eventually("the worker has fetched", LONG, async || {
-        (worker.read_ahead_bytes() == bytes).then_some(()).ok_or(String::new())
+        (worker.read_ahead_bytes() == bytes).ok_or(String::new())
     })
     .await;
     let mut served = BTreeSet::new();

@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(60);
 pub(crate) async fn time_of(keyspace: &Keyspace, key: &'static str) -> SystemTime {
     let time = keyspace.key_history(key, None).await.expect("versions")[0].time.expect("a time");
     eventually("the millisecond is over", LONG, async || {
-        (SystemTime::now() > time + Duration::from_millis(2)).then_some(()).ok_or_else(String::new)
+        (SystemTime::now() > time + Duration::from_millis(2)).ok_or_else(String::new)
     })
     .await;
     time

@@ -138,7 +138,7 @@ async fn lost_primary_is_replaced_below_min_in_sync() {
     eventually("the third node has the replica", LONG, async || {
         let info = client.describe_keyspace("orders").await.map_err(|f| f.to_string())?;
         let is_gone = info.shards[0].members.iter().all(|it| it.node.0 != primary as u64);
-        is_gone.then_some(()).ok_or(format!("{info:?}"))
+        is_gone.ok_or(format!("{info:?}"))
     })
     .await;
     in_sync(&client, shard).await;

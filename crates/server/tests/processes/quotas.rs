@@ -414,7 +414,7 @@ async fn rewind_finishes_under_a_full_or_mistyped_quota() {
     let root = root.keyspace("default");
     eventually("the new quota holds", LONG, async || {
         let (_, limit) = refused_put(&root).await;
-        (limit == 10).then_some(()).ok_or(limit.to_string())
+        (limit == 10).ok_or(limit.to_string())
     })
     .await;
     app.delete_range(Keys::prefix("app/k"), Previous::Drop).await.unwrap();

@@ -140,7 +140,7 @@ async fn under_load(client: &Client, work: impl Future<Output = ()>) {
 
 async fn logged(cluster: &mut Cluster, node: usize, text: &str) {
     eventually(text, LONG, async || {
-        cluster.node(node).said().contains(text).then_some(()).ok_or_else(String::new)
+        cluster.node(node).said().contains(text).ok_or_else(String::new)
     })
     .await;
 }
@@ -335,7 +335,7 @@ async fn setting_admits_clients_without_a_certificate_until_users_are_enforced()
     let refusals = [nats::VIOLATION, "HTTP/1.0 401 Unauthorized", "HTTP/1.1 400 Bad Request"];
     eventually("node 1 enforces users", LONG, async || {
         let answers = answers();
-        (answers == refusals).then_some(()).ok_or_else(|| format!("{answers:?}"))
+        (answers == refusals).ok_or_else(|| format!("{answers:?}"))
     })
     .await;
 }
@@ -371,7 +371,7 @@ async fn client_at_a_wrong_port_is_told_what_listens_there() {
             let options = Options { timeout: Duration::from_secs(1), ..Options::default() };
             let builder = Client::builder().addresses([address]).tls(tls.cloned());
             let failure = builder.options(options).connect().await.err().expect("no session");
-            failure.message.contains(text).then_some(()).ok_or(failure.message)
+            failure.message.contains(text).ok_or(failure.message)
         })
     });
     futures_util::future::join_all(checks).await;

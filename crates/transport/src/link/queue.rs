@@ -8,7 +8,6 @@
 //! one, so frames stay intact and in order.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -221,7 +220,7 @@ impl Queue {
     }
 
     /// Sends a frame without messages whenever the connection was idle for `interval`. Cancel safe: yes.
-    pub(super) async fn keep_alive(&self, interval: Duration) -> Infallible {
+    pub(super) async fn keep_alive(&self, interval: Duration) -> ! {
         loop {
             let (due, owner) = {
                 let mut state = self.lock();

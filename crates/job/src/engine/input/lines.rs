@@ -73,7 +73,7 @@ impl<'a> Lines<'a> {
 
 /// A line without the carriage return before its newline.
 pub(crate) fn without_return(line: &[u8]) -> &[u8] {
-    line.strip_suffix(b"\r").unwrap_or(line)
+    line.trim_suffix(b"\r")
 }
 
 /// The length of the lines before the first one with a backslash, or of that line if it comes first.

@@ -197,7 +197,7 @@ impl Replica {
 fn check_count(running: usize) -> Result<(), Failure> {
     let refuse =
         || Failure::new(Code::Overloaded, format!("{running} checks are running, the limit"));
-    (running < knobs::scrubs_max()).then_some(()).ok_or_else(refuse)
+    (running < knobs::scrubs_max()).ok_or_else(refuse)
 }
 
 fn no_state() -> Failure {

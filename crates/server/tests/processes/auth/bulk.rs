@@ -75,7 +75,7 @@ async fn check_needs_root_and_the_scrub_no_user() {
     let manual = root.check_cluster().run().await.expect("it may").finished_at;
     crate::harness::eventually("a later scrub passes", LONG, async || {
         let last = root.catalog().last_check().cloned().unwrap_or_default();
-        (last.finished_at > manual && last.is_healthy()).then_some(()).ok_or(format!("{last:?}"))
+        (last.finished_at > manual && last.is_healthy()).ok_or(format!("{last:?}"))
     })
     .await;
 }

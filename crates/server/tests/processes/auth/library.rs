@@ -57,7 +57,7 @@ async fn refresh_reads_the_whole_catalog_only_after_a_change_of_rights() {
             assert!(new.revision() >= written && new.auth().roles.is_empty());
             // Records that were read again would be at another address.
             let [old, new] = [&old, &new].map(|it| it.shard(ShardId::SYSTEM).unwrap());
-            std::ptr::eq(old, new).then_some(()).ok_or(round.to_owned())
+            std::ptr::eq(old, new).ok_or(round.to_owned())
         })
         .await;
     }

@@ -97,7 +97,7 @@ async fn killed_encrypted_backup_continues_without_the_private_key() {
     let process = Process::start(cluster.folder(), "stalled", &args);
     let file = cluster.folder().join(format!("saved/shard-{shard}"));
     eventually("a block is written", LONG, async || {
-        file.metadata().is_ok_and(|it| it.len() > 100_000).then_some(()).ok_or(process.said())
+        file.metadata().is_ok_and(|it| it.len() > 100_000).ok_or(process.said())
     })
     .await;
     drop(process);

@@ -151,7 +151,7 @@ async fn killed_incremental_backup_continues_and_lost_history_makes_a_full_one()
     let process = Process::start(cluster.folder(), "stalled", &args);
     let file = cluster.folder().join(format!("tuesday/shard-{shard}"));
     eventually("a block is written", LONG, async || {
-        file.metadata().is_ok_and(|it| it.len() > 100_000).then_some(()).ok_or(process.said())
+        file.metadata().is_ok_and(|it| it.len() > 100_000).ok_or(process.said())
     })
     .await;
     drop(process);
@@ -250,7 +250,7 @@ async fn messages_that_were_removed_between_backups_stay_removed() {
         eventually("the restore has repeated all removals", LONG, async || {
             let found =
                 [messages(&client.stream("bucket")).await, messages(&client.stream("work")).await];
-            (found == *expected).then_some(()).ok_or(format!("backup {link} differs"))
+            (found == *expected).ok_or(format!("backup {link} differs"))
         })
         .await;
     }

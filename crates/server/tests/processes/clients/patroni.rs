@@ -138,7 +138,7 @@ async fn patroni_keeps_its_leader_without_atolls_and_then_fails_over() {
     let killed_at = Instant::now();
     eventually("the leader key outlives its TTL", LONG, async || {
         assert_eq!(first.sql("select pg_is_in_recovery()").as_deref(), Ok("f"));
-        (killed_at.elapsed() > TTL * 3 / 2).then_some(()).ok_or_else(String::new)
+        (killed_at.elapsed() > TTL * 3 / 2).ok_or_else(String::new)
     })
     .await;
     assert_eq!(call(&cluster, killed % 3 + 1, "kv/range", &range)["kvs"][0], before);

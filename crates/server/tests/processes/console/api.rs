@@ -242,7 +242,7 @@ async fn conflicts_and_a_cut_off_primary_are_shown_as_such() {
         let replicas = sample["cluster"]["nodes"][primary - 1]["replicas"].as_array();
         let replica = replicas.into_iter().flatten().find(|it| it["shard"] == shard.0);
         let is_shown = replica.is_some_and(|it| it["state"] == "without a primary");
-        is_shown.then_some(()).ok_or_else(|| format!("{replica:?}"))
+        is_shown.ok_or_else(|| format!("{replica:?}"))
     })
     .await;
 }

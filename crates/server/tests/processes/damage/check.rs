@@ -126,7 +126,7 @@ async fn writes_splits_and_merges_cause_no_findings() {
     });
     eventually("the splits and merges end", LONG, async || {
         assert_intact(&client, &[]).await;
-        reshaping.is_finished().then_some(()).ok_or_else(String::new)
+        reshaping.is_finished().ok_or_else(String::new)
     })
     .await;
     cluster.check_sound();
@@ -205,7 +205,7 @@ async fn scrub_repairs_its_own_node_and_reports_that() {
     eventually("the repair is reported", LONG, async || {
         cluster.check_sound();
         let (_, metrics) = http_get(&cluster.http_address(2), "/metrics")?;
-        metrics.contains("atoll_scrub_repaired 1").then_some(()).ok_or_else(String::new)
+        metrics.contains("atoll_scrub_repaired 1").ok_or_else(String::new)
     })
     .await;
     assert_intact(&client, &PROTOCOLS).await;

@@ -100,7 +100,7 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     eventually("the refusal names the share", LONG, async || {
         let Err(refusal) = watch().await else { panic!("the share is exceeded") };
         let is_named = refusal.message.contains("user app has 10000 watches");
-        is_named.then_some(()).ok_or(refusal.message)
+        is_named.ok_or(refusal.message)
     })
     .await;
     root.keyspace("default").watch(Keys::one("other")).start().await.unwrap();

@@ -40,7 +40,7 @@ impl Programs {
     async fn reach(&self, count: usize) {
         eventually("the programs get their messages", LONG, async || {
             let seen = self.received.lock().unwrap().len();
-            (seen >= count).then_some(()).ok_or_else(|| format!("{seen} of {count}"))
+            (seen >= count).ok_or_else(|| format!("{seen} of {count}"))
         })
         .await;
     }

@@ -149,7 +149,7 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
     let metric = async |line: &str| {
         eventually("the metric has its value", LONG, async || {
             let (_, text) = http_get(&cluster.http_address(1), "/metrics")?;
-            text.lines().any(|it| it == line).then_some(()).ok_or_else(|| line.to_owned())
+            text.lines().any(|it| it == line).ok_or_else(|| line.to_owned())
         })
         .await;
     };

@@ -94,7 +94,7 @@ async fn past_is_refused_after_nodes_have_started_with_old_clocks() {
     restart_with(-DAY_SECONDS).await;
     eventually("the good dates are overwritten", LONG, async || {
         let versions = keyspace.key_history("order", None).await.map_err(|it| it.to_string())?;
-        (versions[0].time.unwrap() < before_mistake).then_some(()).ok_or_else(String::new)
+        (versions[0].time.unwrap() < before_mistake).ok_or_else(String::new)
     })
     .await;
     restart_with(0).await;

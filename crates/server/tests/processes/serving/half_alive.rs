@@ -122,14 +122,14 @@ async fn wrong_clocks_destroy_nothing_and_a_shard_recovers_from_them() {
     eventually("a change gets a wrong date", LONG, async || {
         keyspace.put("price", "misdated").await.unwrap();
         let time = keyspace.key_history("price", None).await.unwrap()[0].time.unwrap();
-        (time > SystemTime::now() + LONG).then_some(()).ok_or_else(String::new)
+        (time > SystemTime::now() + LONG).ok_or_else(String::new)
     })
     .await;
     let in_doubt = SystemTime::now();
     cluster.all().for_each(|node| faults.set_clock_error(node, 0));
     eventually("the date is corrected", LONG, async || {
         let time = keyspace.key_history("price", None).await.unwrap()[0].time.unwrap();
-        (time < SystemTime::now()).then_some(()).ok_or_else(String::new)
+        (time < SystemTime::now()).ok_or_else(String::new)
     })
     .await;
     assert_eq!(rewind(in_doubt).await.unwrap_err().code, Code::PreconditionFailed);
@@ -178,7 +178,7 @@ async fn change_that_needs_a_dead_node_is_refused_or_undone() {
     cluster.stop_node(1).await;
     cluster.start_node(1);
     eventually("the change is undone", LONG, async || {
-        (voters(&client, DEFAULT).await == 3).then_some(()).ok_or_else(String::new)
+        (voters(&client, DEFAULT).await == 3).ok_or_else(String::new)
     })
     .await;
     client.keyspace("default").put("key", "value").await.unwrap();

@@ -92,7 +92,7 @@ impl Sizes {
     pub(super) async fn flood(&mut self, length: Duration) {
         let end = Instant::now() + length;
         self.shared.is_flooding.store(true, SeqCst);
-        let is_over = async || (Instant::now() >= end).then_some(()).ok_or("not yet".to_owned());
+        let is_over = async || (Instant::now() >= end).ok_or("not yet".to_owned());
         eventually("the flood is over", LONG, is_over).await;
         self.shared.is_flooding.store(false, SeqCst);
     }

@@ -1,6 +1,5 @@
 //! The cluster's state, sampled while a page is open.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -101,7 +100,7 @@ impl Live {
                 () = tokio::time::sleep(VIEW_LIFE) => {}
             }
         });
-        let lines = ReceiverStream::new(sent).map(Ok::<_, Infallible>);
+        let lines = ReceiverStream::new(sent).map(Ok::<_, !>);
         Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
     }
 
