@@ -58,6 +58,7 @@ mod txn;
 mod txn_options;
 mod txn_text;
 mod watch;
+mod watchdog;
 
 use std::process::ExitCode;
 

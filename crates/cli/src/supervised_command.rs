@@ -4,7 +4,8 @@
 //! `QUIT` unless a terminal already delivers them. If what was held is lost, the group gets
 //! `TERM`, then `KILL` after a grace period. On a terminal the child stays in this process's
 //! group, so that input and job control work; signals then reach only the child, not its
-//! descendants.
+//! descendants. If this process dies, the [`watchdog`](super::watchdog) kills the child in the same
+//! way.
 
 use std::ffi::OsStr;
 use std::io::{IsTerminal as _, Write as _};
@@ -25,6 +26,7 @@ use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard;
 use super::output::{Format, note};
+use super::watchdog::Watched;
 
 /// The child process and its supervision flags.
 #[derive(Args, Clone, Debug)]
@@ -211,12 +213,20 @@ impl SupervisedCommand {
         let mut child =
             command.spawn().map_err(|e| Problem::local(format!("start of {program}"), &e))?;
         let pid = Pid::from_child(&child);
+        let watched = Watched::new(match group {
+            Group::Own => -pid.as_raw_pid(),
+            Group::Foreground => pid.as_raw_pid(),
+        });
         if let Some((mut stdin, input)) = child.stdin.take().zip(input) {
             // The command may exit without reading its input, and a descendant keep the pipe open.
             std::thread::spawn(move || drop(stdin.write_all(&input)));
         }
         let (sender, ended) = oneshot::channel();
-        std::thread::spawn(move || drop(sender.send(child.wait())));
+        std::thread::spawn(move || {
+            let status = child.wait();
+            drop(watched);
+            drop(sender.send(status));
+        });
         Ok(Self { pid, group, ended })
     }
 

@@ -117,6 +117,31 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     others(&mut shell).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_and_its_children_end_when_atoll_is_killed() {
+    let cluster = Cluster::start(1, &[]).await;
+    let mut shell = Shell::new(&cluster);
+    assert_eq!(shell.run(&["stream", "create", "mail", "--work"]).await.0, 0);
+    assert_eq!(shell.run(&["stream", "publish", "mail", "hello"]).await.0, 0);
+    for (name, args) in [("lock", "lock m"), ("consume", "stream consume mail --as=sender")] {
+        // The second `atoll` lets the first one go on until it has told its watchdog.
+        let script = format!("sleep 1000 & atoll get k; echo $$ $! >{name}; wait");
+        let args = Vec::from_iter(args.split(' ').chain(["--", "sh", "-c", &script]));
+        let mut process = shell.start(&args);
+        let started = async || shell.file(name).ok_or_else(|| process.said());
+        let ids = eventually("the command runs", LONG, started).await;
+        process.kill();
+        for id in ids.split_whitespace() {
+            eventually("the process has ended", LONG, async || {
+                // An orphan stays a zombie where the first process reaps none.
+                let status = std::fs::read_to_string(format!("/proc/{id}/stat"));
+                status.ok().filter(|it| !it.contains(") Z ")).map_or(Ok(()), Err)
+            })
+            .await;
+        }
+    }
+}
+
 /// Commands that change something, each of which succeeds after the ones before it.
 const CHANGES: &[&str] = &[
     "keyspace create spare",

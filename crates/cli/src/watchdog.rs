@@ -1,0 +1,75 @@
+//! Kills the commands of this process if it dies before them, as after `KILL` or an abort.
+//!
+//! Such a command would run on beside that of the next holder of its lock or message. A dead process
+//! can't act, so a shell does: it reads the list of running commands from a pipe, and kills them
+//! when the pipe closes. Linux's parent-death signal would reach a command, but not its children.
+//!
+//! There is no grace period, because the lock may expire at any moment.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{ChildStdin, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+
+use super::output::note;
+
+/// Each line replaces the list. A line that the death has cut short is not taken.
+const SCRIPT: &str = r#"while read -r line; do targets=$line; done
+[ -z "$targets" ] || kill -s KILL -- $targets"#;
+
+/// One watchdog serves all commands, since a worker may start hundreds in a second.
+static WATCHDOG: Mutex<Watchdog> = Mutex::new(Watchdog { pipe: None, targets: BTreeSet::new() });
+
+struct Watchdog {
+    pipe: Option<ChildStdin>,
+    targets: BTreeSet<i32>,
+}
+
+/// A command that is killed if this process dies. Drop it as soon as the command has ended, since
+/// the system may then give its id to another process.
+pub(crate) struct Watched {
+    target: i32,
+}
+
+impl Watched {
+    /// `target` is the id of a process, or the negated id of a process group, as `kill` takes them.
+    pub(crate) fn new(target: i32) -> Self {
+        let mut watchdog = WATCHDOG.lock().unwrap_or_else(PoisonError::into_inner);
+        watchdog.targets.insert(target);
+        if let Err(error) = watchdog.send_targets() {
+            // The container image has no shell. There this process is the first one, and the
+            // container ends with it.
+            note!("atoll: if atoll is killed, its command keeps running: /bin/sh failed: {error}");
+        }
+        Self { target }
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        let mut watchdog = WATCHDOG.lock().unwrap_or_else(PoisonError::into_inner);
+        watchdog.targets.remove(&self.target);
+        // A watchdog that can't be told has ended, so it kills nothing.
+        _ = watchdog.send_targets();
+    }
+}
+
+impl Watchdog {
+    fn send_targets(&mut self) -> io::Result<()> {
+        // After a failure no pipe is kept, so the next change starts another watchdog.
+        let mut pipe = self.pipe.take().map_or_else(start, Ok)?;
+        let targets = Vec::from_iter(self.targets.iter().map(i32::to_string));
+        pipe.write_all((targets.join(" ") + "\n").as_bytes())?;
+        self.pipe = Some(pipe);
+        Ok(())
+    }
+}
+
+fn start() -> io::Result<ChildStdin> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    // A signal to this process's group, as from `timeout` or a terminal, must not reach it.
+    shell.process_group(0);
+    Ok(shell.spawn()?.stdin.expect("the input is piped"))
+}
