@@ -98,6 +98,14 @@ impl Held {
         Ok(holding.as_ref().map_or(0.0, |it| it.lock().valid_for().as_secs_f64()))
     }
 
+    /// Keeps the lock beyond the life of this object. Closing the client ends it.
+    fn hold_until_lost(&self) -> PyResult<()> {
+        if let Some(holding) = lock_mutex(self.holding.get()?).take() {
+            self.holding.runtime().spawn(async move { holding.lock().lost().await });
+        }
+        Ok(())
+    }
+
     fn proclaim(&self, value: Data) -> PyResult<Call> {
         self.holding.call(|slot| async move {
             let holding = lock_mutex(&slot).clone();

@@ -61,14 +61,25 @@ def test_free_lock_is_granted_without_a_wait(cluster, keys):
             mine.election("primary").campaign("me", wait=wait).release()
 
 
-def test_lock_without_a_variable_warns(keys):
-    for acquire in (keys.lock, lambda name: keys.election(name).campaign("me")):
-        with pytest.warns(RuntimeWarning, match="'report' is released.*keep it in a variable"):
-            acquire("report")
+@pytest.mark.parametrize("kind", ["lock", "semaphore", "election"])
+def test_lock_without_a_variable_is_held_until_the_client_closes(cluster, keys, name, kind):
+    def acquire(keys, **options):
+        if kind == "lock":
+            return keys.lock("report", ttl=600, **options)
+        if kind == "election":
+            return keys.election("report").campaign("me", ttl=600, **options)
+        keys.semaphore("report").set_limit(1)
+        return keys.semaphore("report").acquire(ttl=600, **options)
+
+    with cluster.connect() as first:
+        with pytest.warns(RuntimeWarning, match="'report' stays held.*keep it in a variable"):
+            acquire(first.keyspace(name))
+        with pytest.raises(atoll.Timeout):
+            acquire(keys, wait=1)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        keys.lock("report").release()
-    assert [it for it in caught if "is released" in str(it.message)] == []
+        acquire(keys, wait=60).release()
+    assert [it for it in caught if "stays held" in str(it.message)] == []
 
 
 def test_semaphore_and_election(keys):

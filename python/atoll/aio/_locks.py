@@ -15,7 +15,7 @@ from ._run import Opening, opening, run
 class HeldLock(Resource):
     """A lock, or permits of a semaphore. It is renewed until it is released.
 
-    Use it in `with`, or keep it in a variable: garbage collection releases it, with a RuntimeWarning.
+    Use it in `with`, or call `release`. If nothing refers to it any more, it stays held until its client is closed.
 
     A paused process can lose it unawares. Let the cluster check it with `guarded_by`, or give other systems `token`.
     """
@@ -26,8 +26,10 @@ class HeldLock(Resource):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if not is_finalizing() and self._native.is_held():
+            self._native.hold_until_lost()
             warnings.warn(
-                f"{self._native.name()!r} is released, because nothing refers to its {type(self).__name__}: "
+                f"{self._native.name()!r} stays held until its client is closed, "
+                f"because nothing refers to its {type(self).__name__}: "
                 "use it in `with`, or keep it in a variable until you call release()",
                 RuntimeWarning,
                 stacklevel=2,
