@@ -121,6 +121,9 @@ pub enum Op {
     EtcdTxn(TxnOp),
     /// A command of a user who has a share of the shard. Since format 6.
     Owned(Box<OwnedOp>),
+    /// As `EtcdTxn`, and refused unless each of its ranges fits into one page. etcd's responses
+    /// can't say that a range is incomplete. Since format 8.
+    EtcdRangeTxn(TxnOp),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

@@ -58,6 +58,7 @@ const OP_EXPIRE_KEYS: u8 = 73;
 const OP_INCREMENT: u8 = 74;
 const OP_ETCD_TXN: u8 = 75;
 const OP_OWNED: u8 = 76;
+const OP_ETCD_RANGE_TXN: u8 = 77;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
@@ -153,6 +154,7 @@ fn number(op: &Op) -> u8 {
         Op::Txn(_) => OP_TXN,
         Op::Owned(_) => OP_OWNED,
         Op::EtcdTxn(_) => OP_ETCD_TXN,
+        Op::EtcdRangeTxn(_) => OP_ETCD_RANGE_TXN,
         Op::Compact { .. } => OP_COMPACT,
         Op::ExpireSessions { .. } => OP_EXPIRE_SESSIONS,
         Op::Lease(op) => op.number(),
@@ -182,7 +184,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules | Op::UseFormat4Rules => {}
         Op::Increment(op) => op.increment.encode(w),
         Op::Delete(delete) => encode_delete(delete, w),
-        Op::Txn(txn) | Op::EtcdTxn(txn) => encode_txn(txn, w),
+        Op::Txn(txn) | Op::EtcdTxn(txn) | Op::EtcdRangeTxn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
         Op::ExpireSessions { unused_since } => drop(w.varint(unused_since.0)),
         Op::Lease(op) => op.encode(w),
@@ -216,6 +218,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
         OP_ETCD_TXN => Op::EtcdTxn(decode_txn(r, DEPTH_MAX)?),
+        OP_ETCD_RANGE_TXN => Op::EtcdRangeTxn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },
         OP_EXPIRE_SESSIONS => {
             Op::ExpireSessions { unused_since: Timestamp(r.varint("unused since")?) }

@@ -164,6 +164,16 @@ pub struct RangePage {
     pub revision: Revision,
 }
 
+impl RangePage {
+    /// Whether the page has all keys that `query` asks for, and has counted the whole range.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_whole(&self, query: &RangeQuery) -> bool {
+        let is_at_limit = query.limit.is_some_and(|limit| self.kvs.len() as u64 >= limit);
+        self.uncounted.is_none() && (self.more.is_none() || is_at_limit)
+    }
+}
+
 /// Whether two ranges have a key in common.
 pub fn overlap(a: (&[u8], &KeyEnd), b: (&[u8], &KeyEnd)) -> bool {
     let reaches = |(start, end): (&[u8], &KeyEnd), key: &[u8]| match end {

@@ -390,6 +390,8 @@ features! {
     V8 {
         /// The reference to a compressed value has the checksum of the uncompressed bytes too.
         UncompressedChecksums = "checksums of uncompressed values",
+        /// A transaction of etcd's API is refused if one of its ranges does not fit into a page.
+        WholeEtcdRanges = "transactions with whole ranges",
     }
 }
 

@@ -1,7 +1,7 @@
 //! `etcdserverpb.KV`.
 
 use atoll_api::{Op, Reply};
-use atoll_base::Revision;
+use atoll_base::{Feature, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{self, refused, unexpected};
 use atoll_gateway::etcd::translate;
@@ -127,7 +127,15 @@ impl kv_server::Kv for Etcd {
         }
         let (op, outline) = txn::decode(wire);
         let is_checked = outline.reads_past() && call.shard_checks_compactions();
-        match call.apply(if is_checked { Op::EtcdTxn(op) } else { Op::Txn(op) }).await? {
+        let op = if outline.reads_range() && self.ctx.cluster_format().has(Feature::WholeEtcdRanges)
+        {
+            Op::EtcdRangeTxn(op)
+        } else if is_checked {
+            Op::EtcdTxn(op)
+        } else {
+            Op::Txn(op)
+        };
+        match call.apply(op).await? {
             Reply::Txn { revision, succeeded, results } => {
                 let oldest = outline.oldest_read(succeeded, &results).filter(|_| !is_checked);
                 call.store.check_revision(oldest).map_err(|f| refused(&f))?;

@@ -336,11 +336,8 @@ impl Plan {
 
     /// The result, if this page holds all of it.
     pub(super) fn whole(&self, page: RangePage) -> Option<Found> {
-        let is_limited = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
-        if page.uncounted.is_some() || (page.more.is_some() && !is_limited) {
-            return None;
-        }
-        Some(Found { kvs: page.kvs, count: page.count, is_cut: false })
+        let is_whole = page.is_whole(&self.query);
+        is_whole.then_some(Found { kvs: page.kvs, count: page.count, is_cut: false })
     }
 
     /// Filters, sorts and truncates. As in etcd, this does not affect the count.

@@ -1,6 +1,6 @@
 //! Translates etcd's transactions and their results.
 
-use atoll_api::{Compare, CompareTarget, Relation, TxnOp, TxnResult, TxnStep};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnResult, TxnStep};
 use atoll_base::Revision;
 use atoll_gateway::etcd::translate;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -30,6 +30,15 @@ impl Outline {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
             Step::Range(plan) => plan.revision().is_some(),
             Step::Txn(inner) => inner.reads_past(),
+            Step::Put | Step::Delete => false,
+        })
+    }
+
+    /// Whether a step of either branch may read several keys.
+    pub(super) fn reads_range(&self) -> bool {
+        self.then.iter().chain(&self.otherwise).any(|step| match step {
+            Step::Range(plan) => plan.query.end != KeyEnd::Single,
+            Step::Txn(inner) => inner.reads_range(),
             Step::Put | Step::Delete => false,
         })
     }
@@ -207,7 +216,8 @@ fn encode_side(
     Ok(pb::TxnResponse { header: None, succeeded, responses })
 }
 
-/// The transaction was applied, but a range result is too large to return.
+/// The transaction was applied, but a range result is too large to return. From cluster format 8 on,
+/// the shard refuses such a transaction instead.
 fn too_much() -> Status {
     let text = "etcdserver: txn was applied, but a range in it exceeds one page: set a limit";
     Status::new(Code::ResourceExhausted, text)

@@ -93,6 +93,7 @@ impl StateMachine {
             stamp: Timestamp::default(),
             earlier_ms: 0,
             is_prepared: false,
+            needs_whole_ranges: false,
             changed_by: Timestamp::default(),
             txn_times: TxnTimes { oldest_prepare: self.intents.oldest_prepare(), commit: None },
         };
@@ -359,6 +360,12 @@ impl ApplyBatch<'_> {
             Op::Delete(delete) => self.kv.delete(&delete),
             Op::Txn(txn) => self.txn(txn),
             Op::EtcdTxn(txn) => self.kv.check_etcd_reads(&txn).and_then(|()| self.txn(txn)),
+            Op::EtcdRangeTxn(txn) => {
+                self.kv.needs_whole_ranges = true;
+                let done = self.kv.check_etcd_reads(&txn).and_then(|()| self.txn(txn));
+                self.kv.needs_whole_ranges = false;
+                done
+            }
             Op::DropHistory => self.kv.drop_history(),
             Op::Compact { revision } => self.kv.compact(revision),
             Op::ExpireSessions { unused_since } => {

@@ -49,6 +49,9 @@ impl Op {
             },
             Self::Txn(txn) => Description::txn(txn),
             Self::EtcdTxn(txn) => Description::etcd_txn(txn),
+            Self::EtcdRangeTxn(txn) => {
+                Description::etcd_txn(txn).extended_by(Feature::WholeEtcdRanges)
+            }
             Self::Guarded(guarded) => Description::guarded(guarded),
             Self::Intent(op) => Description::intent(op),
             Self::CommitOnce(commit) => Description::commit_once(commit),
@@ -100,7 +103,11 @@ impl Op {
             Self::Put(_) | Self::ExpiringPut(..) => "Put",
             Self::Increment(_) => "Increment",
             Self::Delete(_) => "Delete",
-            Self::Txn(_) | Self::EtcdTxn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
+            Self::Txn(_)
+            | Self::EtcdTxn(_)
+            | Self::EtcdRangeTxn(_)
+            | Self::Intent(_)
+            | Self::CommitOnce(_) => "Txn",
             Self::Guarded(guarded) => guarded.op.name(),
             Self::Owned(owned) => owned.op.name(),
             Self::Load(_) | Self::LoadLease(_) => "Load",

@@ -41,7 +41,8 @@ impl KvBatch<'_> {
     /// Runs a transaction without effect, and refuses it if it exceeds a budget (BUDGET-1). Other
     /// faults of its steps are left to their own checks.
     pub(super) fn check_budget(&self, txn: &TxnOp) -> Result<(), Stop> {
-        if !self.counters.rules.has(Feature::Budgets) || is_small(txn) {
+        let is_checked = self.counters.rules.has(Feature::Budgets) || self.needs_whole_ranges;
+        if !is_checked || is_small(txn) {
             return Ok(());
         }
         let meter = Meter::new(VISITED_BYTES_MAX);
@@ -127,6 +128,10 @@ impl KvBatch<'_> {
                     };
                     match read_range(&reads, &self.scope, &self.limits, self.state.revision, query)
                     {
+                        Ok(page) if self.needs_whole_ranges && !page.is_whole(query) => {
+                            let text = "transaction refused: one of its ranges exceeds a page";
+                            return refuse(Code::TooLarge, text);
+                        }
                         Ok(page) => {
                             sizes.returned += page.kvs.iter().map(KeyValue::cost).sum::<u64>()
                         }

@@ -46,6 +46,8 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) txn_times: TxnTimes,
     /// Whether the steps that are being applied were prepared by an earlier entry.
     pub(crate) is_prepared: bool,
+    /// Whether the transaction that is being applied is refused if a range exceeds one page.
+    pub(crate) needs_whole_ranges: bool,
     pub(crate) retention: Retention,
     pub(crate) segments: Segments,
     pub(crate) counters: Counters,

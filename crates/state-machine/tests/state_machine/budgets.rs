@@ -61,6 +61,35 @@ fn transaction_over_a_budget_is_refused_without_effect() {
 }
 
 #[test]
+fn etcd_transaction_whose_range_exceeds_a_page_is_refused_without_effect() {
+    let put = |key: &'static str| {
+        TxnStep::Put(PutOp { key: key.into(), value: vec![7; 1 << 20].into(), ..PutOp::default() })
+    };
+    let limited = |limit| {
+        let query = RangeQuery::new(Bytes::from("k"), KeyEnd::of_prefix(b"k"));
+        TxnStep::Range(RangeQuery { limit: Some(limit), count_total: true, ..query })
+    };
+    let nested = |step| TxnStep::Txn(TxnOp { then: vec![step], ..TxnOp::default() });
+    // A page has four of these values, and a range sees the earlier steps.
+    for (steps, expected) in [
+        (vec![put("k4"), read_all(), put("k5")], None),
+        (vec![put("k4"), put("k5"), read_all()], Some(Code::TooLarge)),
+        (vec![put("k4"), put("k5"), nested(read_all())], Some(Code::TooLarge)),
+        (vec![put("k4"), put("k5"), limited(4)], None),
+        (vec![put("k4"), put("k5"), limited(5)], Some(Code::TooLarge)),
+    ] {
+        let mut replica = replica(Op::UseFormat4Rules);
+        let revision = replica.state_machine.revision();
+        let txn = write_and(steps);
+        let reply = replica.run(1, Command::anonymous(Op::EtcdRangeTxn(txn.clone())));
+        assert_eq!(code(&reply), expected);
+        assert_eq!(replica.state_machine.revision() == revision, expected.is_some());
+        // Atoll's own results can say that a range is incomplete.
+        assert_eq!(code(&replica.run(1, Command::anonymous(Op::Txn(txn)))), None);
+    }
+}
+
+#[test]
 fn budgets_do_not_look_at_the_keys_of_another_shard() {
     let mut left = replica(Op::UseFormat4Rules);
     let mut right = left.split(1, &"k".into(), Epoch(2));

@@ -173,6 +173,7 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
     earlier
         .chain(history)
         .chain([("txn for etcd", Op::EtcdTxn(TxnOp::default())), ("owned", owned)])
+        .chain([("txn for etcd with ranges", Op::EtcdRangeTxn(TxnOp::default()))])
 }
 
 /// The commands of format 4 on history and fencing marks.

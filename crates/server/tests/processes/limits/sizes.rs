@@ -213,10 +213,13 @@ pub(super) const LARGE: &[SizeLimit] = rows! {
         let delete = etcd::DeleteRangeRequest { key, range_end, prev_kv: false };
         team.etcd(Request::RequestDeleteRange(delete)).await
     };
-    "etcd: inside a transaction | 20,000 keys", 20_000, "txn was applied", |team, n| {
+    "etcd: inside a transaction | 20,000 keys", 20_000, "request is too large", |team, n| {
         team.fill(n, 0).await?;
+        team.keys.delete(team.user).await?;
         let range = Request::RequestRange(team.etcd_range(0..n));
-        team.etcd(etcd_txn([etcd_put(team.user, 0), range])).await
+        let result = team.etcd(etcd_txn([etcd_put(team.user, 0), range])).await;
+        assert_eq!(team.keys.get(team.user).await?.is_some(), result.is_ok(), "{result:?}");
+        result
     };
     "etcd: range | 256 MiB", 256, "268435456", |team, n| {
         team.fill(n, NEARLY_MIB).await?;

@@ -65,6 +65,7 @@ impl Model {
             | Op::ExpiringPut(..)
             | Op::Increment(_)
             | Op::EtcdTxn(_)
+            | Op::EtcdRangeTxn(_)
             | Op::Owned(_)
             | Op::ExpireKeys
             | Op::DropHistory => fail(Code::Unsupported),
