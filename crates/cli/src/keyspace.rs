@@ -134,15 +134,16 @@ struct CreateArgs {
     text: TextArgs,
     /// Keyspace name: 1 to 64 characters from a-z 0-9 . _ -
     name: String,
-    /// Replication protocol: raft (strict), primary-backup (strict, fewer replicas) or leaderless
+    /// Replication protocol: raft (strict), primary-backup (strict, can do with fewer replicas) or leaderless
     /// (every replica accepts writes)
     #[arg(long, value_parser = protocol, default_value = "raft", value_name = "PROTOCOL")]
     protocol: Protocol,
-    /// Replicas of each shard, an odd number with raft [default: 3, starting with 1 until the
-    /// cluster has three nodes; 2 with primary-backup]
+    /// Replicas of each shard, an odd number with raft [default: 3, starting with fewer until
+    /// the cluster has three nodes]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Minimum number of in-sync replicas of a primary-backup shard [default: 1]
+    /// Minimum number of in-sync replicas of a primary-backup shard; with 1, a write may be
+    /// acknowledged on a single disk [default: 2]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
     /// Number of shards, 1 to 4096; boundaries are derived from the data [default: 1, or 16 for a

@@ -7,6 +7,9 @@ use super::{CreatePlan, KeyspaceSpec, delete, put, write};
 use crate::catalog::{Catalog, Record, RecordKey};
 use crate::descriptor::{Descriptor, Protocol, voters};
 
+/// Unless the user asks for one, an acknowledged write is on two disks.
+pub(super) const MIN_IN_SYNC_DEFAULT: u32 = 2;
+
 /// Plans a primary-backup keyspace whose shards serve only with `min_in_sync` replicas in sync.
 ///
 /// # Errors
@@ -44,7 +47,8 @@ pub(super) fn with_minimum(
 }
 
 pub(super) fn set_minimum(plan: &mut CreatePlan, min_in_sync: u32) {
-    let defaults: Vec<TxnStep> = plan.shards.iter().filter_map(|it| first_record(it, 1)).collect();
+    let default = |shard| first_record(shard, MIN_IN_SYNC_DEFAULT);
+    let defaults = Vec::from_iter(plan.shards.iter().filter_map(default));
     plan.txn.then.retain(|step| !defaults.contains(step));
     plan.txn.then.extend(plan.shards.iter().filter_map(|it| first_record(it, min_in_sync)));
 }

@@ -6,6 +6,7 @@ use atoll_base::{
 };
 use bytes::Bytes;
 
+use super::in_sync::{MIN_IN_SYNC_DEFAULT, first_record};
 use super::shards::{check_room, check_room_in, count_shards, is_temporary};
 use super::spec::{KeyspaceSpec, validate_name};
 use super::txn::{change, compare, no_newer_among, no_newer_in};
@@ -147,7 +148,7 @@ fn create_txn(next: &At<NextRecord>, keyspace: &KeyspaceRecord, shards: &[Descri
     then.extend(shards.iter().map(|d| {
         put(&Record::Shard(ShardRecord { descriptor: d.clone(), unknown: Bytes::new() }))
     }));
-    then.extend(shards.iter().filter_map(|shard| super::in_sync::first_record(shard, 1)));
+    then.extend(shards.iter().filter_map(|shard| first_record(shard, MIN_IN_SYNC_DEFAULT)));
     TxnOp { compares, then, otherwise: Vec::new() }
 }
 

@@ -40,8 +40,8 @@ pub struct KeyspaceSpec {
     pub name: String,
     /// The replication protocol.
     pub protocol: Protocol,
-    /// Copies of each shard, with raft an odd number; `None`: 3, and 2 with primary-backup. With
-    /// `None` and fewer than three nodes the keyspace starts with 1, and grows when nodes join.
+    /// Copies of each shard, with raft an odd number; `None`: 3. With `None` and fewer than three
+    /// nodes the keyspace starts with 1, or 2 with primary-backup, and grows when nodes join.
     pub replicas: Option<u32>,
     /// How many shards, 1 to 4,096; `None`: one more than there are split keys, and 16 where keys
     /// are divided by hash.
@@ -102,8 +102,8 @@ impl KeyspaceSpec {
     /// `InvalidArgument` naming both numbers.
     pub(super) fn replicas_on(&self, nodes: usize) -> Result<u32, Failure> {
         let replicas = self.replicas.unwrap_or(match self.protocol {
-            Protocol::PrimaryBackup => 2,
             _ if nodes >= 3 => 3,
+            Protocol::PrimaryBackup => 2,
             _ => 1,
         });
         check_replicas(self.protocol, replicas, nodes).map_err(|why| self.refuse(why))?;

@@ -56,7 +56,14 @@ impl Scene {
         cluster.loses = Box::new(|_, _, message| matches!(message.body, PeerBody::ValueReply(_)));
         let (replicas, shards) = (Some(replicas), protocol.is_hashed().then_some(1));
         let spec = KeyspaceSpec { protocol, replicas, shards, ..KeyspaceSpec::new("photos") };
-        cluster.change(|catalog| Ok(Some(plan::create_keyspace(catalog, &spec)?.txn)));
+        cluster.change(|catalog| {
+            let plan = match protocol {
+                // A primary must go on while its only backup is away.
+                Protocol::PrimaryBackup => plan::in_sync::create_keyspace(catalog, &spec, 1),
+                _ => plan::create_keyspace(catalog, &spec),
+            };
+            Ok(Some(plan?.txn))
+        });
         cluster.run(3 * SECOND);
         let node = match protocol {
             Protocol::Leaderless => cluster.descriptor(SHARD).members[0].node,

@@ -305,7 +305,8 @@ async fn balancer_leaves_the_left_shard_of_a_merge_in_place() {
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["cluster", "balance", "on", "--join-delay=1ms"]).await;
-    done(&cluster, &["keyspace", "create", "p", "--protocol=primary-backup", "--split=m"]).await;
+    let create = "keyspace create p --protocol=primary-backup --replicas=2 --split=m";
+    done(&cluster, &Vec::from_iter(create.split(' '))).await;
     let shards = client.describe_keyspace("p").await.unwrap().shards;
     let nodes = |shard: &atoll_client::Descriptor| {
         shard.members.iter().map(|m| m.node).collect::<std::collections::BTreeSet<_>>()

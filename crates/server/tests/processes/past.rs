@@ -278,7 +278,7 @@ async fn primary_backup_keeps_its_past_through_a_move_and_a_failover() {
     let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
     let client = cluster.client(LONG).await;
     expect(&cluster, "cluster balance off", 0, "").await;
-    let create = "keyspace create orders --protocol=primary-backup --min-in-sync=1";
+    let create = "keyspace create orders --protocol=primary-backup --replicas=2 --min-in-sync=1";
     expect(&cluster, create, 0, "").await;
     let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
     // Waits for two replicas in sync, of which none is on `left`. Returns the primary and both.

@@ -25,8 +25,8 @@ async fn in_sync(client: &Client, shard: ShardId) -> [usize; 2] {
 async fn start_with_orders() -> (Cluster, Client, ShardId) {
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
-    let create = ["keyspace", "create", "orders", "--protocol=primary-backup", "--min-in-sync=1"];
-    let output = done(&cluster, &create).await;
+    let create = "keyspace create orders --protocol=primary-backup --replicas=2 --min-in-sync=1";
+    let output = done(&cluster, &Vec::from_iter(create.split(' '))).await;
     assert!(output.contains("primary-backup, 2 replicas per shard, min in sync 1"), "{output}");
     let shard = client.describe_keyspace("orders").await.expect("it exists").shards[0].shard;
     (cluster, client, shard)
@@ -122,11 +122,29 @@ async fn recover_continues_from_an_outdated_replica() {
     cluster.check_sound();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_with_the_defaults_survives_a_restart_beside_a_lost_disk() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    done(&cluster, &["cluster", "balance", "off"]).await;
+    let output =
+        done(&cluster, &["keyspace", "create", "orders", "--protocol=primary-backup"]).await;
+    assert!(output.contains("3 replicas per shard, min in sync 2"), "{output}");
+    let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
+    let primary = crate::harness::leader(&client, shard).await;
+    let backup = primary % 3 + 1;
+    cluster.kill_node(backup);
+    client.keyspace("orders").put("17", "paid").await.unwrap();
+    cluster.kill_node(primary);
+    cluster.start_node(backup);
+    assert_eq!(client.keyspace("orders").get("17").await.unwrap().unwrap().value, "paid");
+}
+
 #[tokio::test]
 async fn lost_primary_is_replaced_below_min_in_sync() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
-    let create = ["keyspace", "create", "orders", "--protocol=primary-backup", "--min-in-sync=2"];
+    let create = ["keyspace", "create", "orders", "--protocol=primary-backup", "--replicas=2"];
     done(&cluster, &create).await;
     let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
     let orders = client.keyspace("orders");

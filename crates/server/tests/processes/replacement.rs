@@ -33,7 +33,7 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     spec.protocol = Protocol::PrimaryBackup;
     spec.replicas = Some(3);
     spec.options.history_revisions = 5000;
-    client.create_keyspace_with_min_in_sync(&spec, 2).await.unwrap();
+    client.create_keyspace_with_min_in_sync(&spec, 1).await.unwrap();
     client.balance_keyspace("totals", |it| it.auto_split = false).await.unwrap();
     client.keyspace("totals").set_undo_window(Some(LONG)).await.unwrap();
     for line in ["keyspace history totals --keep 7d", "keyspace quota totals --bytes 50MiB"] {
@@ -61,9 +61,9 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     assert_eq!(catalog.replicas_wanted(catalog.keyspace("default").unwrap().record.id), Some(1));
 
     let spec = |name: &str, protocol| KeyspaceSpec { protocol, ..KeyspaceSpec::new(name) };
-    client.create_keyspace(&spec("pair", Protocol::PrimaryBackup)).await.unwrap();
-    let pair = Settings::of(&client.newest_catalog().await.unwrap(), "pair");
-    assert_eq!((pair.replicas, pair.min_in_sync), (Some(2), Some(1)));
+    client.create_keyspace(&spec("orders", Protocol::PrimaryBackup)).await.unwrap();
+    let orders = Settings::of(&client.newest_catalog().await.unwrap(), "orders");
+    assert_eq!((orders.replicas, orders.min_in_sync), (Some(3), Some(2)));
 
     let carts = KeyspaceSpec { shards: Some(1), ..spec("carts", Protocol::Leaderless) };
     client.create_keyspace(&carts).await.unwrap();

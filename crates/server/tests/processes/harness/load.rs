@@ -55,13 +55,15 @@ impl Load {
         Self::start_in(cluster, clients, keyspace, info).await
     }
 
-    /// The same in a primary-backup keyspace with two replicas.
+    /// The same in a primary-backup keyspace with two replicas, either of which may serve alone.
     pub(crate) async fn start_primary_backup(cluster: &Cluster, clients: u32) -> Self {
         let client = cluster.client(Duration::from_secs(20)).await;
         let mut spec = atoll_client::KeyspaceSpec::new("load");
         spec.protocol = atoll_client::Protocol::PrimaryBackup;
+        spec.replicas = Some(2);
         spec.split_keys = SPLITS.map(Into::into).to_vec();
-        let info = client.create_keyspace(&spec).await.expect("the keyspace is created");
+        let info = client.create_keyspace_with_min_in_sync(&spec, 1).await;
+        let info = info.expect("the keyspace is created");
         Self::start_in(cluster, clients, client.keyspace("load"), info).await
     }
 
