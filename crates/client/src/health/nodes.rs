@@ -8,7 +8,7 @@ use atoll_client_lite::{ClusterStatus, NodeInfo, NodeStatus};
 use atoll_text::finding::{Finding, Level, check_free_space};
 
 const CLOCK_SPREAD_MAX_MS: u64 = 500;
-/// How the versions begin that `docs/advisory-lost-writes.md` is about.
+/// How the versions begin that lose acknowledged writes under load (`docs/advisories.md`).
 const VERSIONS_THAT_LOSE_WRITES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 pub(super) fn check_hosts(status: &ClusterStatus, format: ClusterFormat) -> Vec<Finding> {
@@ -107,7 +107,7 @@ fn check_advisory(node: NodeId, version: &str) -> Option<Finding> {
     loses_writes.then(|| {
         let text = format!(
             "node {node} runs {version}, which can lose acknowledged writes: upgrade it, and read \
-             docs/advisory-lost-writes.md"
+             docs/advisories.md"
         );
         Finding::warn("advisory", text)
     })
