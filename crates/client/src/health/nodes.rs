@@ -107,7 +107,7 @@ fn check_advisory(node: NodeId, version: &str) -> Option<Finding> {
     loses_writes.then(|| {
         let text = format!(
             "node {node} runs {version}, which can lose acknowledged writes: upgrade it, and read \
-             docs/advisories.md"
+             docs/advisories.md, which also covers later versions"
         );
         Finding::warn("advisory", text)
     })
