@@ -67,7 +67,7 @@ class Client:
         self,
         name: str,
         protocol: str,
-        replicas: int | None,
+        copies: tuple[int | None, int | None],
         shards: int | None,
         split: Sequence[Data],
         models: tuple[str | None, str | None],

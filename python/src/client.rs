@@ -85,11 +85,12 @@ impl Client {
         &self,
         name: &str,
         protocol: &str,
-        replicas: Option<u32>,
+        copies: (Option<u32>, Option<u32>),
         shards: Option<u32>,
         split: Vec<Data>,
         models: (Option<String>, Option<String>),
     ) -> PyResult<Call> {
+        let (replicas, min_in_sync) = copies;
         let (regions_of, settings_of) = models;
         let choices: Vec<_> = Protocol::ALL.iter().map(|it| (it.name(), *it)).collect();
         let protocol = choose("protocol", protocol, &choices)?;
@@ -108,7 +109,7 @@ impl Client {
                 let is_small = replicas < 3 && !policy.is_empty() && !policy.survives_region;
                 spec.replicas = spec.replicas.or(is_small.then_some(1));
             }
-            client.create_keyspace_in(&spec, None, &policy).await.map(drop)
+            client.create_keyspace_in(&spec, min_in_sync, &policy).await.map(drop)
         })
     }
 

@@ -17,6 +17,8 @@ export interface KeyspaceOptions extends CallOptions {
   protocol?: "raft" | "primary-backup" | "leaderless";
   /** By default 3, or as many as there are nodes. */
   replicas?: number;
+  /** With "primary-backup": the replicas that must have a write before it is acknowledged. By default 2. */
+  minInSync?: number;
   shards?: number;
   /** The keys at which shards begin, in ascending order. */
   splitKeys?: readonly Data[];
@@ -57,11 +59,12 @@ export class Client implements AsyncDisposable {
 
   /** Fails with `AlreadyExistsError` if the name is in use. */
   async createKeyspace(name: string, options: KeyspaceOptions = {}): Promise<Keyspace> {
-    checkOptions(options, ["protocol", "replicas", "shards", "splitKeys", ...CALL]);
+    checkOptions(options, ["protocol", "replicas", "minInSync", "shards", "splitKeys", ...CALL]);
     const splitKeys = options.splitKeys?.map(bytes);
     const replicas = Number(integer("replicas", options.replicas, 1) ?? 0);
+    const minInSync = Number(integer("minInSync", options.minInSync, 1) ?? 0);
     const shards = Number(integer("shards", options.shards, 1) ?? (splitKeys ? splitKeys.length + 1 : 0));
-    const spec = { name, protocol: options.protocol, replicas, shards, splitKeys };
+    const spec = { name, protocol: options.protocol, replicas, minInSync, shards, splitKeys };
     try {
       await this.#connection.read(Admin.describeKeyspace, { name }, options);
       throw AtollError.from({ code: "already_exists", message: `keyspace ${name} exists` });

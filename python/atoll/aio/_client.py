@@ -119,6 +119,7 @@ class Client(Resource):
         *,
         protocol: Literal["raft", "primary-backup", "leaderless"] = "raft",
         replicas: int | None = None,
+        min_in_sync: int | None = None,
         shards: int | None = None,
         split: Sequence[Data] = (),
         regions_of: str | None = None,
@@ -126,12 +127,17 @@ class Client(Resource):
     ) -> Keyspace:
         """Creates a keyspace with a number of `shards`, or with shards that start at the keys in `split`.
 
+        A primary-backup keyspace acknowledges a write only when `min_in_sync` replicas have it, by default 2.
+
         It gets the region policy of the keyspace `regions_of`. To replace the keyspace `settings_of`, it gets the
         protocol, the replicas, the regions and the options of that one, where they differ from the defaults.
         """
         if regions_of is not None and settings_of is not None:
             raise ValueError("settings_of includes the regions, and so excludes regions_of")
-        await run(self._native.create_keyspace(name, protocol, replicas, shards, split, (regions_of, settings_of)))
+        if min_in_sync is not None and settings_of is not None:
+            raise ValueError("settings_of includes the minimum of in-sync replicas, and so excludes min_in_sync")
+        copies = (replicas, min_in_sync)
+        await run(self._native.create_keyspace(name, protocol, copies, shards, split, (regions_of, settings_of)))
         return self.keyspace(name)
 
     async def drop_keyspace(self, name: str) -> None:

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl Client {
     /// Creates a primary-backup keyspace that acknowledges a write only when at least `min_in_sync`
     /// replicas have it. With fewer working replicas a shard is unavailable.
-    /// [`Client::create_keyspace`] uses a minimum of 1.
+    /// [`Client::create_keyspace`] uses a minimum of 2.
     ///
     /// # Errors
     /// As [`Client::create_keyspace`]; `InvalidArgument` for another protocol, and for a minimum
