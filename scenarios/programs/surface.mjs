@@ -6,7 +6,7 @@ import { dirname } from "node:path";
 
 const index = createRequire(process.argv[2]).resolve("atoll-client").replace(/js$/, "d.ts");
 const ts = createRequire(new URL("../../typescript/", import.meta.url))("typescript");
-const program = ts.createProgram([index], { strict: true, types: [], lib: ["lib.es2023.d.ts"] });
+const program = ts.createProgram([index], { strict: true, types: [], lib: ["lib.esnext.d.ts"] });
 const checker = program.getTypeChecker();
 const isOwn = (node) => node?.getSourceFile().fileName.startsWith(dirname(index));
 

@@ -11,4 +11,4 @@ for package in *.deb; do
     rm "$package"
 done
 npm install --silent --ignore-scripts --no-audit --no-fund --prefix . \
-    @nats-io/transport-node@3.4.0 @nats-io/jetstream@3.4.0
+    @nats-io/transport-node@3.5.0 @nats-io/jetstream@3.5.0

@@ -1,6 +1,6 @@
 // Single jobs of a queue, with their form in the schema.
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions } from "./connection.js";
@@ -139,5 +139,5 @@ export function reasonText(reason: unknown): string {
 
 /** An error of another context, as in Jest, is no instance of this `Error`. */
 function isError(value: unknown): value is Error {
-  return value instanceof Error || types.isNativeError(value);
+  return value instanceof Error || Error.isError(value);
 }

@@ -373,11 +373,9 @@ export async function runTransaction<T>(
   const deadline = performance.now() + timeoutMs;
   let priority = "";
   let reserving: Transaction | undefined;
-  let deliveries = new Set<Delivery>();
+  let tx = new Transaction(connection, options);
   try {
     for (let tries = 1; ; tries++) {
-      const tx = new Transaction(connection, options);
-      deliveries = tx.deliveries;
       let result: PromiseSettledResult<T>;
       try {
         result = { status: "fulfilled", value: await body(tx) };
@@ -388,10 +386,10 @@ export async function runTransaction<T>(
       const outcome = await tx.end(result.status === "fulfilled" ? "all" : "reads", priority);
       if (outcome.succeeded) {
         if (result.status === "rejected") throw result.reason;
-        deliveries.forEach((delivery) => delivery.end());
+        tx.deliveries.forEach((delivery) => delivery.end());
         return result.value;
       }
-      deliveries.forEach((delivery) => delivery.onCommit(false));
+      tx.deliveries.forEach((delivery) => delivery.onCommit(false));
       if (priority) reserving = tx;
       if (performance.now() >= deadline) {
         const message = `transaction has conflicted with others ${tries} times in ${timeoutMs} ms`;
@@ -399,11 +397,12 @@ export async function runTransaction<T>(
       }
       priority = outcome.priority;
       await sleep(Math.random() * Math.min(2 ** tries, BACKOFF_MS_MAX), options.signal);
+      tx = new Transaction(connection, options);
     }
   } catch (error) {
     // Of several messages, it is not known which one is lost.
-    const isLost = error instanceof AtollError && error.cause === "message_lost" && deliveries.size === 1;
-    deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater(error)));
+    const isLost = error instanceof AtollError && error.cause === "message_lost" && tx.deliveries.size === 1;
+    tx.deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater(error)));
     await reserving?.release(priority);
     throw error;
   }

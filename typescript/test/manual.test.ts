@@ -12,7 +12,7 @@ test("the examples of the manual have the right types, and run", async () => {
   writeFileSync("build/manual/page.ts", blocks.join("\n"));
   const flags = "--ignoreConfig --strict --skipLibCheck --target es2022 --module nodenext --types node";
   const layout = "--lib es2023,esnext.disposable --rootDir build/manual build/manual/page.ts";
-  await run(process.execPath, `node_modules/typescript/bin/tsc ${flags} ${layout}`.split(" ")).catch((error) =>
+  await run(process.execPath, `node_modules/.bin/tsc ${flags} ${layout}`.split(" ")).catch((error) =>
     assert.fail(error.stdout),
   );
   await using cluster = await Cluster.start(1);

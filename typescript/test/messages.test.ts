@@ -31,12 +31,7 @@ test("the transfer of an empty body to another thread spoils no later message", 
   const stream = await newStream({});
   await stream.publish("");
   const [{ body } = assert.fail()] = await collect(stream.read());
-  try {
-    structuredClone(body, { transfer: [body.buffer as ArrayBuffer] });
-  } catch (error) {
-    // Node 20 copies a buffer of its pool, and later versions refuse it.
-    assert.equal((error as Error).name, "DataCloneError");
-  }
+  assert.throws(() => structuredClone(body, { transfer: [body.buffer as ArrayBuffer] }), { name: "DataCloneError" });
   await stream.publish("");
   assert.deepEqual(bodiesOf(await collect(stream.read())), ["", ""]);
 });

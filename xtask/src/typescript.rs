@@ -40,7 +40,7 @@ pub(crate) fn lint(root: &Path) -> Result<()> {
     }
     lint_outside_package(root, SITE_SCRIPT)?;
     let mut tsc = Command::new(root.join("typescript/node_modules/.bin/tsc"));
-    let flags = "--noEmit --allowJs --checkJs --strict --target es2022 --skipLibCheck";
+    let flags = "--noEmit --allowJs --checkJs --strict --target es2025 --skipLibCheck";
     require(tsc.args(flags.split(' ')).arg(SITE_SCRIPT).current_dir(root))
 }
 
