@@ -15,7 +15,7 @@ import type { Client, Job, Transaction } from "atoll-client";
 import { Queue, Worker } from "bullmq";
 import { Redis } from "ioredis";
 
-import { Cluster, freeAddress, newName } from "./test/cluster.js";
+import { Cluster, freeAddress, newName } from "./test/cluster.ts";
 
 const ACCOUNTS = 1000;
 /** Workers are measured in steps of so many jobs for each handler. */

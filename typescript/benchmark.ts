@@ -12,7 +12,7 @@ import { join } from "node:path";
 
 import { Etcd3 } from "etcd3";
 
-import { Cluster, freeAddress } from "./test/cluster.js";
+import { Cluster, freeAddress } from "./test/cluster.ts";
 
 const CALLS = 64;
 const KEYS = 1000;

@@ -3,7 +3,7 @@ import { defineConfig } from "eslint/config";
 import typescript from "typescript-eslint";
 
 export default defineConfig(
-  { ignores: ["build", "dist", "src/generated"] },
+  { ignores: ["dist", "src/generated"] },
   js.configs.recommended,
   {
     files: ["test/**/*.ts", "benchmark*.ts"],

@@ -52,7 +52,7 @@ def python():
 
 @pytest.fixture(scope="session")
 def typescript(tmp_path_factory):
-    """Installs the package's tarball outside the checkout, as a user would, and compiles the program against it."""
+    """Installs the package's tarball outside the checkout, as a user would, and checks the program's types there."""
     package, folder = ROOT / "typescript", tmp_path_factory.mktemp("typescript")
     # Packing rebuilds the package, so two processes of pytest take turns.
     with (package / "package.json").open() as manifest:
@@ -64,9 +64,9 @@ def typescript(tmp_path_factory):
     subprocess.run([*install.split(), tarball], cwd=folder, check=True)
     shutil.copy(PROGRAMS / "typescript.ts", folder)
     tsc = [package / "node_modules/.bin/tsc", "--typeRoots", package / "node_modules/@types"]
-    flags = "--strict --noUncheckedIndexedAccess --types node --module nodenext --target es2022 --lib esnext"
+    flags = "--noEmit --strict --noUncheckedIndexedAccess --types node --module nodenext --lib esnext"
     subprocess.run([*tsc, *flags.split(), "typescript.ts"], cwd=folder, check=True)
-    return ["node", str(folder / "typescript.js")]
+    return ["node", str(folder / "typescript.ts")]
 
 
 @pytest.fixture(scope="session")

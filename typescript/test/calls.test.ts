@@ -10,12 +10,12 @@ import { test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { AtollError } from "atoll-client";
 
-import { GetRequest, IncrementRequest, PutRequest } from "../src/generated/atoll/v1/atoll.js";
-import { StreamFetchRequest, StreamFetchResponse } from "../src/generated/atoll/v1/streams.js";
-import { ATOLL, Cluster, newName, next, PATIENCE_MS, run, until } from "./cluster.js";
-import { Proxy } from "./proxy.js";
-import { type RawCall, RawCalls } from "./raw-calls.js";
-import { openStream, RoundTrips } from "./round-trips.js";
+import { GetRequest, IncrementRequest, PutRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import { StreamFetchRequest, StreamFetchResponse } from "../dist/cjs/generated/atoll/v1/streams.js";
+import { ATOLL, Cluster, newName, next, PATIENCE_MS, run, until } from "./cluster.ts";
+import { Proxy } from "./proxy.ts";
+import { type RawCall, RawCalls } from "./raw-calls.ts";
+import { openStream, RoundTrips } from "./round-trips.ts";
 
 const { cluster, db: direct } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Cluster, newName, next } from "./cluster.js";
+import { Cluster, newName, next } from "./cluster.ts";
 
 const { db } = await Cluster.shared(1);
 

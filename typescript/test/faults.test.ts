@@ -4,9 +4,9 @@ import { test } from "node:test";
 
 import { type AtollError, type Client, connect, type Transaction } from "atoll-client";
 
-import { AcquireRequest } from "../src/generated/atoll/v1/atoll.js";
-import { ATOLL, Cluster, collect, newName, next, run, until } from "./cluster.js";
-import { Proxy } from "./proxy.js";
+import { AcquireRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import { ATOLL, Cluster, collect, newName, next, run, until } from "./cluster.ts";
+import { Proxy } from "./proxy.ts";
 
 const { cluster, db: direct } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;

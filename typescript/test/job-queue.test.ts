@@ -3,8 +3,8 @@ import { test } from "node:test";
 
 import { InvalidArgumentError, NotFoundError } from "atoll-client";
 
-import { Cluster, newName, next } from "./cluster.js";
-import { Proxy } from "./proxy.js";
+import { Cluster, newName, next } from "./cluster.ts";
+import { Proxy } from "./proxy.ts";
 
 const { cluster, db } = await Cluster.shared(1);
 const keys = db.keyspace();

@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { AlreadyExistsError, connect, InvalidArgumentError, NotFoundError } from "atoll-client";
 
-import { ATOLL, Cluster, collect, keysOf, newName, next, run, until } from "./cluster.js";
+import { ATOLL, Cluster, collect, keysOf, newName, next, run, until } from "./cluster.ts";
 
 const { cluster, db } = await Cluster.shared(1);
 const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });

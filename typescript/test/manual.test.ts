@@ -1,23 +1,19 @@
 import assert from "node:assert/strict";
-import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { test } from "node:test";
 
-import { ATOLL, Cluster, PATIENCE_MS, run } from "./cluster.js";
+import { ATOLL, Cluster, PATIENCE_MS, run } from "./cluster.ts";
+import { newProject, typeCheck } from "./project.ts";
 
 test("the examples of the manual have the right types, and run", async () => {
   const page = readFileSync("../docs/typescript.md", "utf8");
   const blocks = [...page.matchAll(/^```ts\n(.*?)^```$/gms)].map(([, code]) => code);
-  mkdirSync("build/manual", { recursive: true });
-  writeFileSync("build/manual/page.ts", blocks.join("\n"));
-  const flags = "--ignoreConfig --strict --skipLibCheck --target es2022 --module nodenext --types node";
-  const layout = "--lib es2023,esnext.disposable --rootDir build/manual build/manual/page.ts";
-  await run(process.execPath, `node_modules/.bin/tsc ${flags} ${layout}`.split(" ")).catch((error) =>
-    assert.fail(error.stdout),
-  );
+  using project = newProject({ "page.ts": blocks.join("\n") });
+  await typeCheck(project.path, "--skipLibCheck --lib esnext page.ts");
   await using cluster = await Cluster.start(1);
   const env = { ...process.env, ATOLL_ENDPOINTS: cluster.endpoints.join() };
-  const { stdout } = await run(process.execPath, ["build/manual/page.js"], { env, timeout: PATIENCE_MS });
+  const { stdout } = await run(process.execPath, ["page.ts"], { cwd: project.path, env, timeout: PATIENCE_MS });
   const printed = [...page.matchAll(/\/\/ prints (.*)/g)].map(([, line]) => `${line}\n`);
   assert.equal(stdout, printed.join(""));
 });
@@ -26,8 +22,8 @@ test("README shows the first job, and it runs", async () => {
   const program = /^```js\n(.*?)^```$/ms.exec(readFileSync("../README.md", "utf8"))?.[1] ?? "no program";
   assert.ok(readFileSync("first-job.js", "utf8").endsWith(program));
   await using cluster = await Cluster.start(1);
-  writeFileSync("build/first-job.js", program.replace("127.0.0.1:7400", cluster.endpoints.join()));
-  const { stdout } = await run(process.execPath, ["build/first-job.js"], { timeout: PATIENCE_MS });
+  using project = newProject({ "first-job.js": program.replace("127.0.0.1:7400", cluster.endpoints.join()) });
+  const { stdout } = await run(process.execPath, ["first-job.js"], { cwd: project.path, timeout: PATIENCE_MS });
   assert.equal(stdout, "charged\n");
 });
 
@@ -35,12 +31,9 @@ test("the tutorial prints what it shows", async () => {
   await using cluster = await Cluster.start(3);
   const text = readFileSync("../docs/tutorial.md", "utf8");
   const page = text.replace("127.0.0.1:7400,127.0.0.1:7403,127.0.0.1:7406", cluster.endpoints.join());
-  // Within the package, its name leads to itself.
-  const cwd = "build/tutorial";
-  mkdirSync(cwd, { recursive: true });
-  for (const [, name, code] of page.matchAll(/^```js\n\/\/ (\S+)\n(.*?)^```$/gms)) {
-    writeFileSync(`${cwd}/${name}`, code ?? "");
-  }
+  const files = page.matchAll(/^```js\n\/\/ (\S+)\n(.*?)^```$/gms).map(([, name, code]) => [name, code]);
+  using project = newProject(Object.fromEntries(files));
+  const cwd = project.path;
   const sessions = [...page.matchAll(/^```console\n(.*?)^```$/gms)].map(([, block]) => block).join("");
   const steps = [...sessions.matchAll(/^\$ (.*)\n((?:(?!\$ ).*\n)*)/gm)].filter(([, it]) => it !== "atoll dev");
   assert.ok(steps.length > 20, `${steps.length} commands`);

@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { InvalidArgumentError, NotFoundError, type StreamOptions, TimeoutError } from "atoll-client";
 
-import { Cluster, collect, newName, next, until } from "./cluster.js";
+import { Cluster, collect, newName, next, until } from "./cluster.ts";
 
 const { db } = await Cluster.shared(1);
 const bodiesOf = (messages: { body: Buffer }[]) => messages.map(({ body }) => body.toString());

@@ -4,9 +4,10 @@ import { setImmediate } from "node:timers/promises";
 
 import { AtollError, type Client, type Keyspace } from "atoll-client";
 
-import { Cluster, collect, newName, next, until } from "./cluster.js";
-import { Proxy } from "./proxy.js";
-import { openStream, RoundTrips, SKIPPED } from "./round-trips.js";
+import { SKIPPED } from "../dist/cjs/call-stream.js";
+import { Cluster, collect, newName, next, until } from "./cluster.ts";
+import { Proxy } from "./proxy.ts";
+import { openStream, RoundTrips } from "./round-trips.ts";
 
 const { cluster, db: direct } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;

@@ -1,12 +1,14 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
+import { join } from "node:path";
 import { test } from "node:test";
 
 import * as imported from "atoll-client";
 import { build } from "esbuild";
 
-import { Cluster, run } from "./cluster.js";
+import { Cluster, run } from "./cluster.ts";
+import { newProject } from "./project.ts";
 
 test("import and require give the same classes", () => {
   assert.deepEqual({ ...imported }, { ...createRequire(import.meta.url)("atoll-client") });
@@ -20,11 +22,13 @@ test("minified bundles reach a node, and their errors keep their names", async (
       await db.close();
     });`;
   const banner = /--banner:js='(.*)'/.exec(readFileSync("README.md", "utf8"))?.[1] ?? "";
-  for (const [format, outfile, js] of [
-    ["cjs", "build/bundle.cjs", ""],
-    ["esm", "build/bundle.mjs", banner],
+  using project = newProject({});
+  for (const [format, name, js] of [
+    ["cjs", "bundle.cjs", ""],
+    ["esm", "bundle.mjs", banner],
   ] as const) {
-    const stdin = { contents, resolveDir: "." };
+    const stdin = { contents, resolveDir: project.path };
+    const outfile = join(project.path, name);
     await build({ stdin, format, outfile, banner: { js }, bundle: true, minify: true, platform: "node" });
     assert.equal((await run(process.execPath, [outfile])).stdout, "NotFoundError\n");
   }

@@ -2,7 +2,7 @@ import { once } from "node:events";
 import * as http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 
-import { Failure, Failure_Happened } from "../src/generated/atoll/v1/atoll.js";
+import { Failure, Failure_Happened } from "../dist/cjs/generated/atoll/v1/atoll.js";
 
 /** Forwards gRPC calls to a node, and loses answers on request. */
 export class Proxy implements Disposable {

@@ -3,7 +3,7 @@ import { checkServerIdentity } from "node:tls";
 import type { BinaryWriter } from "@bufbuild/protobuf/wire";
 import * as grpc from "@grpc/grpc-js";
 
-import { CallsRequest, CallsResponse, UnaryCall, type UnaryReply } from "../src/generated/atoll/v1/calls.js";
+import { CallsRequest, CallsResponse, UnaryCall, type UnaryReply } from "../dist/cjs/generated/atoll/v1/calls.js";
 
 export type RawCall = Partial<Omit<UnaryCall, "request">> & { method: string; request?: BinaryWriter };
 

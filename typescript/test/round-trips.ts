@@ -1,15 +1,10 @@
 // Observes the attempts of all clients in this process, so that tests can count instead of measuring times.
 
-import { createRequire } from "node:module";
 import { mock } from "node:test";
 
-import type { Attempt } from "../src/call-stream.js";
-import type * as endpoint from "../src/endpoint.js";
-import { until } from "./cluster.js";
-
-const require = createRequire(import.meta.url);
-const { Endpoint } = require("../../dist/cjs/endpoint.js") as typeof endpoint;
-export const { SKIPPED } = require("../../dist/cjs/call-stream.js") as { SKIPPED: Error };
+import type { Attempt } from "../dist/cjs/call-stream.js";
+import { Endpoint } from "../dist/cjs/endpoint.js";
+import { until } from "./cluster.ts";
 
 export class RoundTrips implements Disposable {
   /** The longest series of attempts of which each began after the one before it had ended. */
@@ -32,13 +27,9 @@ export class RoundTrips implements Disposable {
       this.count = Math.max(this.count, round);
       return response;
     };
-    this.#mock = mock.method(
-      Endpoint.prototype,
-      "call",
-      function (this: endpoint.Endpoint, attempt: Attempt, request: Buffer) {
-        return observe(attempt, request, call.call(this, attempt, request));
-      },
-    );
+    this.#mock = mock.method(Endpoint.prototype, "call", function (this: Endpoint, attempt: Attempt, request: Buffer) {
+      return observe(attempt, request, call.call(this, attempt, request));
+    });
   }
 
   [Symbol.dispose](): void {

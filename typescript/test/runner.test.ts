@@ -12,9 +12,9 @@ import {
   type Transaction,
 } from "atoll-client";
 
-import { ATOLL, Cluster, newName, next, run, until } from "./cluster.js";
-import { Proxy } from "./proxy.js";
-import { RoundTrips } from "./round-trips.js";
+import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
+import { Proxy } from "./proxy.ts";
+import { RoundTrips } from "./round-trips.ts";
 
 const { cluster, db } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;

@@ -11,10 +11,10 @@ import { after, test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { connect, PermissionDeniedError } from "atoll-client";
 
-import { GetRequest, LoginRequest, LoginResponse, PutRequest } from "../src/generated/atoll/v1/atoll.js";
-import { ATOLL, freeAddress, next, PATIENCE_MS, run, until } from "./cluster.js";
-import { RawCalls } from "./raw-calls.js";
-import { openStream } from "./round-trips.js";
+import { GetRequest, LoginRequest, LoginResponse, PutRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import { ATOLL, freeAddress, next, PATIENCE_MS, run, until } from "./cluster.ts";
+import { RawCalls } from "./raw-calls.ts";
+import { openStream } from "./round-trips.ts";
 
 const folder = mkdtempSync(join(tmpdir(), "atoll-"));
 const password = "long enough to count";

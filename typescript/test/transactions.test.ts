@@ -5,7 +5,7 @@ import { setTimeout as compute } from "node:timers/promises";
 
 import { ConflictError, TimeoutError, type Transaction } from "atoll-client";
 
-import { ATOLL, Cluster, keysOf, newName, next, PATIENCE_MS, run, until } from "./cluster.js";
+import { ATOLL, Cluster, keysOf, newName, next, PATIENCE_MS, run, until } from "./cluster.ts";
 
 const { cluster, db } = await Cluster.shared(1);
 const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });
