@@ -6,7 +6,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempDisposableSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
@@ -83,22 +83,19 @@ function bullQueue(redis: Redis): Tested {
   return { add: (order) => queue.add("order", order), addAll, work, close: () => queue.close() };
 }
 
-async function startRedis() {
-  const folder = mkdtempSync(join(tmpdir(), "redis-"));
+async function startRedis(cleanup: AsyncDisposableStack) {
+  const folder = cleanup.use(mkdtempDisposableSync(join(tmpdir(), "redis-"))).path;
   const [host = "", port = ""] = (await freeAddress()).split(":");
   const flags = ["--bind", host, "--port", port, "--dir", folder, "--appendonly", "yes", "--appendfsync", "always"];
   const server = spawn("redis-server", flags, { stdio: ["ignore", "pipe", "inherit"] });
+  cleanup.defer(async () => {
+    if (server.kill("SIGKILL")) await once(server, "exit");
+  });
   await new Promise((resolve, reject) => {
     server.on("error", reject).on("exit", (code) => reject(new Error(`redis-server ended with code ${code}`)));
     server.stdout.on("data", (data) => String(data).includes("Ready to accept connections") && resolve(data));
   });
-  const client = new Redis({ host, port: Number(port) });
-  const stop = async () => {
-    client.disconnect();
-    if (server.kill("SIGKILL")) await once(server, "exit");
-    rmSync(folder, { recursive: true });
-  };
-  return { client, [Symbol.asyncDispose]: stop };
+  return cleanup.adopt(new Redis({ host, port: Number(port) }), (client) => client.disconnect());
 }
 
 /** Returns the time that `work` takes, and this process's CPU time meanwhile. */
@@ -134,14 +131,13 @@ async function measureWorking(
     }
     // A handler that runs again counts once.
     const begun = new Set<string>();
-    let onLast = () => {};
-    const last = new Promise<void>((resolve) => (onLast = resolve));
+    const last = Promise.withResolvers<undefined>();
     let timing: ReturnType<typeof timed> | undefined;
     const stop = await queue.work(options, ({ account, addedAt }) => {
-      timing ??= timed(() => last);
-      if (begun.add(`${account} ${addedAt}`).size === step) onLast();
+      timing ??= timed(() => last.promise);
+      if (begun.add(`${account} ${addedAt}`).size === step) last.resolve(undefined);
     });
-    await last;
+    await last.promise;
     const { ms = NaN, cpuMicros = NaN } = (await timing) ?? {};
     await stop();
     total.jobs += step - options.concurrency;
@@ -182,10 +178,11 @@ const loads: Load[] = [
   ["ms from adding a job to its start", measureWaiting],
 ];
 
-await using redis = await startRedis();
+await using cleanup = new AsyncDisposableStack();
+const redis = await startRedis(cleanup);
 await using cluster = await Cluster.start(1);
 await using db = await cluster.connect();
-const systems = [() => atollQueue(db), async () => bullQueue(redis.client)];
+const systems = [() => atollQueue(db), async () => bullQueue(redis)];
 const rounded = (number: number) => Number(number.toPrecision(3));
 const rows = [];
 for (const [load, measure] of loads) {

@@ -6,7 +6,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempDisposableSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
@@ -31,8 +31,8 @@ async function measure(call: (key: string) => PromiseLike<unknown>, seconds: num
   return { rate: (1000 * calls) / (performance.now() - began), cpuMicros: (user + system) / calls };
 }
 
-async function startEtcd() {
-  const folder = mkdtempSync(join(tmpdir(), "etcd-"));
+async function startEtcd(cleanup: AsyncDisposableStack) {
+  const folder = cleanup.use(mkdtempDisposableSync(join(tmpdir(), "etcd-"))).path;
   const url = `http://${await freeAddress()}`;
   const urls = [
     `--listen-client-urls=${url}`,
@@ -40,32 +40,30 @@ async function startEtcd() {
     "--listen-peer-urls=http://127.0.0.1:0",
   ];
   const server = spawn("etcd", [`--data-dir=${folder}`, ...urls], { stdio: ["ignore", "ignore", "pipe"] });
+  cleanup.defer(async () => {
+    if (server.kill("SIGKILL")) await once(server, "exit");
+  });
   await new Promise((resolve, reject) => {
     server.on("error", reject).on("exit", (code) => reject(new Error(`etcd ended with code ${code}`)));
     server.stderr.on("data", (data) => String(data).includes("ready to serve client requests") && resolve(data));
   });
-  const client = new Etcd3({ hosts: url });
-  const stop = async () => {
-    client.close();
-    if (server.kill("SIGKILL")) await once(server, "exit");
-    rmSync(folder, { recursive: true });
-  };
-  return { client, [Symbol.asyncDispose]: stop };
+  return cleanup.adopt(new Etcd3({ hosts: url }), (client) => client.close());
 }
 
 function median(numbers: number[]): number {
   return Math.round(numbers.toSorted((a, b) => a - b)[numbers.length >> 1] ?? NaN);
 }
 
-await using etcd = await startEtcd();
+await using cleanup = new AsyncDisposableStack();
+const etcd = await startEtcd(cleanup);
 await using cluster = await Cluster.start(1);
 await using db = await cluster.connect();
 const keys = db.keyspace();
 const loads = Object.entries({
   "put, atoll-client": (key: string) => keys.put(key, VALUE),
-  "put, etcd3": (key: string) => etcd.client.put(key).value(VALUE).exec(),
+  "put, etcd3": (key: string) => etcd.put(key).value(VALUE).exec(),
   "get, atoll-client": (key: string) => keys.get(key),
-  "get, etcd3": (key: string) => etcd.client.get(key).buffer(),
+  "get, etcd3": (key: string) => etcd.get(key).buffer(),
 }).map(([name, call]) => ({ name, call, results: [] as { rate: number; cpuMicros: number }[] }));
 
 // Lets the compiler optimize both clients. The loads then take turns, so that noise affects all alike.

@@ -84,8 +84,7 @@ async function all(feed, work = 0) {
 /** The handler of a runner, which does what the body of its job says. */
 function newScript() {
   const log = { begun: [], jobs: [], told: [], errors: [] };
-  let release;
-  const released = new Promise((resolve) => (release = resolve));
+  const { promise: released, resolve: release } = Promise.withResolvers();
   async function handler(...values) {
     const job = values.pop();
     const body = job.body.toString();

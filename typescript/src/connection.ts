@@ -214,8 +214,7 @@ export class Connection {
     // A call that waits for an earlier one must not have the permit that the earlier one needs.
     if (options.place?.follows) return call(deadline);
     const queue = queueOf(request as Addressed);
-    const calls = this.#calls.get(queue) ?? new Semaphore(CALLS_MAX);
-    this.#calls.set(queue, calls);
+    const calls = this.#calls.getOrInsertComputed(queue, () => new Semaphore(CALLS_MAX));
     const acquired = calls.acquire(timeoutMs - ATTEMPT_MS_MIN, options.signal);
     if (acquired !== true && !(await acquired)) {
       throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls (${queue})`);

@@ -83,10 +83,10 @@ export class Runner implements AsyncDisposable {
   readonly #untilEnd = { signal: this.#ender.signal, timeoutMs: Infinity };
   /** Closing the client leaves the handlers no time. */
   readonly #resource = { close: () => this.stop({ graceMs: 0 }) };
-  readonly #stopped: Promise<void>;
+  readonly #stopRequest = Promise.withResolvers<undefined>();
+  readonly #stopped = this.#stopRequest.promise.then(() => this.#finish());
   #graceEndsAt = Infinity;
   #isStopping = false;
-  #onStop: () => void = ignore;
 
   /** @internal */
   static async start(
@@ -147,7 +147,6 @@ export class Runner implements AsyncDisposable {
       return new QueuePoller(stream, fetcher, weights[index] ?? 1, owner);
     });
     connection.resources.add(this.#resource);
-    this.#stopped = new Promise<void>((resolve) => (this.#onStop = resolve)).then(() => this.#finish());
   }
 
   /**
@@ -160,7 +159,7 @@ export class Runner implements AsyncDisposable {
     if (!(graceMs >= 0)) throw invalid(`graceMs is ${graceMs}, but must be 0 or more`);
     this.#graceEndsAt = Math.min(this.#graceEndsAt, performance.now() + graceMs);
     this.#isStopping = true;
-    this.#onStop();
+    this.#stopRequest.resolve(undefined);
     this.#changed.notifyAll();
     return this.#stopped;
   }

@@ -353,9 +353,7 @@ export class Transaction {
   #part(keyspace: Keyspace | string): Part {
     this.#checkOpen();
     if (typeof keyspace !== "string") keyspace.guards.forEach((guard) => this.#guards.add(guard));
-    const part = this.#parts.get(nameOf(keyspace)) ?? new Part();
-    this.#parts.set(nameOf(keyspace), part);
-    return part;
+    return this.#parts.getOrInsertComputed(nameOf(keyspace), () => new Part());
   }
 
   #checkOpen(): void {

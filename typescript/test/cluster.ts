@@ -49,12 +49,10 @@ export class Cluster implements AsyncDisposable {
 
   /** Starts a cluster that lasts until the tests of the file have ended. */
   static async shared(nodes: number): Promise<{ cluster: Cluster; db: Client }> {
-    const cluster = await Cluster.start(nodes);
-    const db = await cluster.connect();
-    after(async () => {
-      await db.close();
-      await cluster[Symbol.asyncDispose]();
-    });
+    const stack = new AsyncDisposableStack();
+    const cluster = stack.use(await Cluster.start(nodes));
+    const db = stack.use(await cluster.connect());
+    after(() => stack.disposeAsync());
     return { cluster, db };
   }
 
@@ -102,12 +100,6 @@ export async function until(condition: () => unknown): Promise<void> {
     assert.ok(performance.now() < deadline, `this has not become true: ${condition}`);
     await setTimeout(10);
   }
-}
-
-export async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
-  const all = [];
-  for await (const item of items) all.push(item);
-  return all;
 }
 
 export async function next<T>(items: AsyncIterator<T>): Promise<T> {

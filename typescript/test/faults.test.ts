@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { type AtollError, type Client, connect, type Transaction } from "atoll-client";
 
 import { AcquireRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
-import { ATOLL, Cluster, collect, newName, next, run, until } from "./cluster.ts";
+import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 
 const { cluster, db: direct } = await Cluster.shared(1);
@@ -38,7 +38,7 @@ test("no write is applied twice when every other answer is lost", async () => {
     tx.publish(stream, "second");
   });
   assert.equal((await keys.get("z"))?.toString(), "x");
-  assert.equal((await collect(stream.read())).length, 2);
+  assert.equal((await Array.fromAsync(stream.read())).length, 2);
   await using worker = await stream.consume("c", { ttlMs: 4000, tries: 0 });
   await (await next(worker)).ack();
   await (await next(worker)).ack();

@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { AlreadyExistsError, connect, InvalidArgumentError, NotFoundError } from "atoll-client";
 
-import { ATOLL, Cluster, collect, keysOf, newName, next, run, until } from "./cluster.ts";
+import { ATOLL, Cluster, keysOf, newName, next, run, until } from "./cluster.ts";
 
 const { cluster, db } = await Cluster.shared(1);
 const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });
@@ -22,15 +22,20 @@ test("keys are written, read and deleted", async () => {
 test("scans and deletes of ranges cross shards", async () => {
   const keys = await newKeyspace();
   await Promise.all(["a", "b/1", "b/2", "n", "z"].map((key) => keys.put(key, key)));
-  assert.deepEqual(keysOf(await collect(keys.scan({ prefix: "b/" }))), ["b/1", "b/2"]);
-  assert.deepEqual(keysOf(await collect(keys.scan({ start: "b/2" }, { limit: 2 }))), ["b/2", "n"]);
-  assert.deepEqual(keysOf(await collect(keys.scan({ end: "z" }, { descending: true }))), ["n", "b/2", "b/1", "a"]);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan({ prefix: "b/" }))), ["b/1", "b/2"]);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan({ start: "b/2" }, { limit: 2 }))), ["b/2", "n"]);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan({ end: "z" }, { descending: true }))), [
+    "n",
+    "b/2",
+    "b/1",
+    "a",
+  ]);
   await keys.deleteRange({ start: "b", end: "z" });
-  assert.deepEqual(keysOf(await collect(keys.scan())), ["a", "z"]);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan())), ["a", "z"]);
   await keys.deleteRange({ start: "" });
-  assert.deepEqual(await collect(keys.scan()), []);
+  assert.deepEqual(await Array.fromAsync(keys.scan()), []);
   await keys.put(Buffer.of(1, 255, 7), "");
-  assert.equal((await collect(keys.scan({ prefix: Buffer.of(1, 255) }))).length, 1);
+  assert.equal((await Array.fromAsync(keys.scan({ prefix: Buffer.of(1, 255) }))).length, 1);
 });
 
 test("200 values of 50 kB are scanned and watched, and one of 7 MiB is read", async () => {
@@ -38,8 +43,8 @@ test("200 values of 50 kB are scanned and watched, and one of 7 MiB is read", as
   await using watch = await keys.watch({});
   const names = Array.from({ length: 200 }, (_, index) => `doc/${1000 + index}`);
   await Promise.all(names.map((name) => keys.put(name, Buffer.alloc(50_000, name))));
-  assert.deepEqual(keysOf(await collect(keys.scan())), names);
-  assert.deepEqual(keysOf(await collect(keys.scan({}, { descending: true }))), names.toReversed());
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan())), names);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan({}, { descending: true }))), names.toReversed());
   assert.deepEqual(keysOf(await db.transaction((tx) => tx.scan(keys))), names);
   const events = await Promise.all(names.map(() => next(watch)));
   assert.deepEqual(keysOf(events).sort(), names);
@@ -59,7 +64,7 @@ test("more concurrent writes than a shard keeps replies for are each applied onc
 test("a leaderless keyspace takes puts and deletes", async () => {
   const keys = await db.createKeyspace(newName(), { protocol: "leaderless", shards: 2 });
   await keys.put("a", "1");
-  assert.deepEqual(keysOf(await collect(keys.scan())), ["a"]);
+  assert.deepEqual(keysOf(await Array.fromAsync(keys.scan())), ["a"]);
   assert.equal(await keys.delete("a"), true);
 });
 

@@ -49,11 +49,8 @@ test("the tutorial prints what it shows", async () => {
 
 /** In the output of a page, `...` stands for any text or any lines but a failure, and `~1` for any number. */
 function patternOf(shown: string): RegExp {
-  const line = (text: string) =>
-    text
-      .replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")
-      .replaceAll("\\.\\.\\.", ".*")
-      .replace(/~\d+/g, "\\d+");
+  const literal = (text: string) => text.split(/~\d+/).map(RegExp.escape).join("\\d+");
+  const line = (text: string) => text.split("...").map(literal).join(".*");
   const lines = shown.split("\n").slice(0, -1);
   return new RegExp(
     `^${lines.map((it) => (it === "..." ? "(?:(?!\\[exit code).*\n)*" : `${line(it)} *\n`)).join("")}$`,

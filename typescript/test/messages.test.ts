@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { InvalidArgumentError, NotFoundError, type StreamOptions, TimeoutError } from "atoll-client";
 
-import { Cluster, collect, newName, next, until } from "./cluster.ts";
+import { Cluster, newName, next, until } from "./cluster.ts";
 
 const { db } = await Cluster.shared(1);
 const bodiesOf = (messages: { body: Buffer }[]) => messages.map(({ body }) => body.toString());
@@ -21,19 +21,19 @@ test("messages are published once per id, and read from a position", async () =>
   await using reader = stream.read({ follow: true });
   assert.deepEqual((await next(reader)).headers, { trace: "t" });
   await stream.publish("b");
-  assert.deepEqual(bodiesOf(await collect(stream.read({ from: reader.position }))), ["b"]);
+  assert.deepEqual(bodiesOf(await Array.fromAsync(stream.read({ from: reader.position }))), ["b"]);
   assert.equal((await next(reader)).offset, 2n);
-  assert.deepEqual(await collect(stream.read({ from: (await stream.info()).end })), []);
+  assert.deepEqual(await Array.fromAsync(stream.read({ from: (await stream.info()).end })), []);
   await assert.rejects(db.keyspace().stream("missing").consume("c"), { cause: "stream_not_found" });
 });
 
 test("the transfer of an empty body to another thread spoils no later message", async () => {
   const stream = await newStream({});
   await stream.publish("");
-  const [{ body } = assert.fail()] = await collect(stream.read());
+  const [{ body } = assert.fail()] = await Array.fromAsync(stream.read());
   assert.throws(() => structuredClone(body, { transfer: [body.buffer as ArrayBuffer] }), { name: "DataCloneError" });
   await stream.publish("");
-  assert.deepEqual(bodiesOf(await collect(stream.read())), ["", ""]);
+  assert.deepEqual(bodiesOf(await Array.fromAsync(stream.read())), ["", ""]);
 });
 
 test("a stream with partitions is read and consumed", async () => {
@@ -42,7 +42,10 @@ test("a stream with partitions is read and consumed", async () => {
   await Promise.all(bodies.map((body) => stream.publish(body, { key: body })));
   await using reader = stream.read();
   const first = await next(reader);
-  assert.deepEqual(bodiesOf([first, ...(await collect(stream.read({ from: reader.position })))]).sort(), bodies);
+  assert.deepEqual(
+    bodiesOf([first, ...(await Array.fromAsync(stream.read({ from: reader.position })))]).sort(),
+    bodies,
+  );
   const done = [];
   for await (const job of await stream.consume("c", { prefetch: 4 })) {
     await job.ack();
@@ -65,7 +68,7 @@ test("a transaction acknowledges a message together with its writes", async () =
     });
   await finish();
   await assert.rejects(finish(), { cause: "message_lost", happened: "no", step: "parts[0].then[1]" });
-  assert.deepEqual(bodiesOf(await collect(audit.read())), ["17"]);
+  assert.deepEqual(bodiesOf(await Array.fromAsync(audit.read())), ["17"]);
   await stream.publish("18");
   assert.equal((await next(worker)).body.toString(), "18");
 });

@@ -5,7 +5,7 @@ import { setImmediate } from "node:timers/promises";
 import { AtollError, type Client, type Keyspace } from "atoll-client";
 
 import { SKIPPED } from "../dist/cjs/call-stream.js";
-import { Cluster, collect, newName, next, until } from "./cluster.ts";
+import { Cluster, newName, next, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 import { openStream, RoundTrips } from "./round-trips.ts";
 
@@ -17,14 +17,14 @@ const numbers = Array.from({ length: COUNT }, (_, index) => index + 1);
 /** Begins a call every 25 ms by the client's clock, while the first has no response. Returns the round trips. */
 async function steadily<T>(context: TestContext, call: (number: number) => Promise<T>, tripsMax = 4) {
   using trips = new RoundTrips();
-  let open = () => {};
-  trips.gate = new Promise<void>((resolve) => (open = resolve));
+  const gate = Promise.withResolvers<undefined>();
+  trips.gate = gate.promise;
   const now = performance.now.bind(performance);
   let skipped = 0;
   const clock = context.mock.method(performance, "now", () => now() + skipped);
   const calls = numbers.map((number) => ((skipped += 25), call(number)));
   clock.mock.restore();
-  open();
+  gate.resolve(undefined);
   const results = await Promise.all(calls);
   // A slow attempt is repeated, which is a further round trip.
   assert.ok(trips.count <= tripsMax, `${COUNT} calls took ${trips.count} round trips`);
@@ -66,7 +66,7 @@ test("steady increments and publishes on one key go together, also with a node o
     const signal = () => new AbortController().signal;
     await steadily(context, (it) => stream.publish(String(it), { subject: "orders.created", signal: signal() }));
     await steadily(context, (it) => stream.publishJobAt(String(it), new Date(0), { key: "k" }));
-    const bodies = (await collect(stream.read())).map((it) => Number(it.body));
+    const bodies = (await Array.fromAsync(stream.read())).map((it) => Number(it.body));
     assert.deepEqual(bodies, [...numbers, ...numbers]);
   }
   assert.equal(proxy.counts.get("Calls/Open"), undefined);
@@ -204,7 +204,7 @@ test("steady jobs of one name go together, and the last one stays", async (conte
   const stream = db.keyspace().stream(newName());
   await stream.create({ work: true });
   await steadily(context, (it) => stream.publishJob(String(it), { name: "debounced", delayMs: 600_000 }));
-  const left = await collect(stream.read());
+  const left = await Array.fromAsync(stream.read());
   assert.deepEqual(
     left.map((it) => [it.jobName, Number(it.body)]),
     [["debounced", COUNT]],
@@ -286,7 +286,7 @@ test("a call in a batch ends with its own signal, and the others go on", async (
   await stream.cancelJob("1");
   await last;
   assert.deepEqual(
-    (await collect(stream.read())).map((it) => String(it.body)),
+    (await Array.fromAsync(stream.read())).map((it) => String(it.body)),
     ["3"],
   );
 });

@@ -28,8 +28,8 @@ async function newQueue(...bodies: string[]): Promise<Stream> {
 }
 
 function gate() {
-  let open = () => {};
-  return { opened: new Promise<void>((resolve) => (open = resolve)), open };
+  const { promise, resolve } = Promise.withResolvers<undefined>();
+  return { opened: promise, open: () => resolve(undefined) };
 }
 
 const aborted = (job: Job) => job.signal.aborted || once(job.signal, "abort");

@@ -50,12 +50,7 @@ await bucket.update("a", "2", revision);
 await assert.rejects(bucket.update("a", "3", revision), /wrong last sequence/);
 await bucket.put("b", "1");
 await bucket.delete("b");
-async function all(iterator) {
-  const items = [];
-  for await (const item of await iterator) items.push(item);
-  return items;
-}
-assert.deepEqual(await all(bucket.keys()), ["a"]);
+assert.deepEqual(await Array.fromAsync(await bucket.keys()), ["a"]);
 const watched = [];
 const watch = await bucket.watch({ key: "a" });
 (async () => {
@@ -79,7 +74,7 @@ await bucket.put("a", "3");
 assert.equal((await bucket.get("a")).string(), "3");
 await until(() => watched.length === 2);
 assert.deepEqual(watched, ["2", "3"]);
-assert.deepEqual((await all(bucket.history({ key: "a" }))).map((it) => it.string()), ["1", "2", "3"]);
+assert.deepEqual(await Array.fromAsync(await bucket.history({ key: "a" }), (it) => it.string()), ["1", "2", "3"]);
 await bucket.destroy();
 assert.deepEqual(await files.getBlob("report"), report);
 while ((await sessions.get("anna")).operation !== "PURGE") await pause(50);
