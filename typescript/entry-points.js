@@ -1,5 +1,6 @@
 // Completes `dist`. The code is CommonJS, and the ES module re-exports it. So a program that uses both
-// `import` and `require` has each class once.
+// `import` and `require` has each class once. Jest 30 with its defaults can't load a package that is
+// only an ES module.
 
 import { writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
