@@ -5,6 +5,7 @@ import type { RangeEnd } from "./generated/atoll/v1/atoll.js";
 import type { Lease } from "./lease.js";
 import { NO_BYTES } from "./no-bytes.js";
 import { CALL, checkStrictly, isPlain, numberOf } from "./options.js";
+import { type Duration, durationMs } from "./time.js";
 
 /** A key, value, name or body. A string is stored as UTF-8. */
 export type Data = string | Uint8Array;
@@ -21,7 +22,7 @@ export interface Span {
 /** At most one of these. Without any, the key loses its TTL or lease. */
 export interface PutOptions {
   /** The key is deleted after this time. */
-  ttlMs?: number;
+  ttlMs?: Duration;
   /** The key is deleted when the lease ends. */
   lease?: Lease;
 }
@@ -33,7 +34,7 @@ export interface IncrementOptions {
   /** A positive amount is refused if the result would be larger. */
   max?: number | bigint;
   /** The key is deleted after this time, unless it expires or has a lease already. */
-  ttlMs?: number;
+  ttlMs?: Duration;
 }
 
 export function isData(value: unknown): value is Data {
@@ -46,7 +47,7 @@ export function bytes(data: Data): Buffer {
   return data.length === 0 ? NO_BYTES : Buffer.from(data);
 }
 
-/** Converts a count or a time. A fraction is rounded up. */
+/** Converts a count. A fraction is rounded up. */
 export function integer(name: string, given: number | undefined, min = 0): bigint | undefined {
   if (given === undefined) return undefined;
   const value = numberOf(name, given);
@@ -54,6 +55,11 @@ export function integer(name: string, given: number | undefined, min = 0): bigin
     throw invalid(`${name} is ${given}, but must be a finite number from ${min} on`);
   }
   return BigInt(Math.ceil(value));
+}
+
+/** Converts a duration. A fraction is rounded up. */
+export function milliseconds(name: string, given: Duration | undefined, min = 0): bigint | undefined {
+  return given === undefined ? undefined : integer(name, durationMs(name, given), min);
 }
 
 export function spanOf(range: KeyRange): Span {
@@ -89,14 +95,20 @@ export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } 
 export function putOf(key: Data, value: Data, options: PutOptions) {
   checkStrictly(options, ["ttlMs", "lease", ...CALL]);
   const { ttlMs, lease } = options;
-  return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
+  return { key: bytes(key), value: bytes(value), ttlMs: milliseconds("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 
 export function incrementOf(key: Data, amount: number | bigint, options: IncrementOptions) {
   checkStrictly(options, ["min", "max", "ttlMs", ...CALL]);
   const min = options.min === undefined ? undefined : signed("min", options.min);
   const max = options.max === undefined ? undefined : signed("max", options.max);
-  return { key: bytes(key), amount: signed("amount", amount), min, max, ttlMs: integer("ttlMs", options.ttlMs, 1) };
+  return {
+    key: bytes(key),
+    amount: signed("amount", amount),
+    min,
+    max,
+    ttlMs: milliseconds("ttlMs", options.ttlMs, 1),
+  };
 }
 
 export function signed(name: string, value: number | bigint): bigint {

@@ -14,8 +14,8 @@ import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./e
 import type { CommandId, TxnRequest } from "./generated/atoll/v1/atoll.js";
 import { KeyOrder, type Place, type Turn } from "./key-order.js";
 import { Auth, type Fields, Kv, type Method } from "./methods.js";
-import { numberOf } from "./options.js";
 import type { Settings } from "./settings.js";
+import { type Duration, durationMs } from "./time.js";
 import { onAbort, Semaphore, sleep, within } from "./waiting.js";
 
 /** For each {@link queueOf}. Further calls wait in the client, where their attempts can't time out. */
@@ -38,7 +38,7 @@ export interface CallOptions {
   /** Ends the call, which then rejects with the signal's reason. A write may have happened. */
   signal?: AbortSignal;
   /** The limit of the call, with its retries. By default that of the client. */
-  timeoutMs?: number;
+  timeoutMs?: Duration;
 }
 
 export interface RepeatOptions extends CallOptions {
@@ -94,8 +94,8 @@ export class Connection {
   }
 
   timeoutOf({ timeoutMs = this.#settings.timeoutMs }: CallOptions = {}): number {
-    const limitMs = numberOf("timeoutMs", timeoutMs);
-    if (!(limitMs > 0)) throw invalid(`timeoutMs is ${timeoutMs}, but must be above 0`);
+    const limitMs = durationMs("timeoutMs", timeoutMs);
+    if (!(limitMs > 0)) throw invalid(`timeoutMs is ${String(timeoutMs)}, but must be above 0`);
     return limitMs;
   }
 

@@ -1,17 +1,18 @@
 // The pauses and limits of consumers, and schedules, with their form in the schema.
 
-import { type Data, integer } from "./arguments.js";
+import { type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions } from "./connection.js";
 import { invalid } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/streams.js";
 import { newMessage, type PublishOptions } from "./message.js";
 import type { Fields } from "./methods.js";
 import { CALL, checkStrictly, warn } from "./options.js";
+import { type Duration, epochMs, type Time } from "./time.js";
 
 /** At most one of these. Without any, the pause lasts until `resume`. */
 export interface PauseOptions extends CallOptions {
-  forMs?: number;
-  until?: Date;
+  forMs?: Duration;
+  until?: Time;
 }
 
 /** A limit that is left out stays as it is, and 0 removes it. */
@@ -21,12 +22,12 @@ export interface LimitOptions extends CallOptions {
   /** The most deliveries in any period of `perMs`. */
   rate?: number;
   /** By default a second. */
-  perMs?: number;
+  perMs?: Duration;
 }
 
 export interface ScheduleOptions extends Omit<PublishOptions, "id">, CallOptions {
   /** At each multiple of this interval since 1970; whole seconds. */
-  everyMs?: number;
+  everyMs?: Duration;
   /** Or at the times of this expression, such as "0 9 * * MON-FRI". */
   cron?: string;
   /** That of `cron`, such as "Europe/Berlin"; by default UTC. */
@@ -36,7 +37,7 @@ export interface ScheduleOptions extends Omit<PublishOptions, "id">, CallOptions
   /** Whether an occurrence is published while the last one is unacknowledged; by default it is. */
   overlap?: "allow" | "skip";
   /** How far it may fall behind before that counts as an outage; by default 10 seconds. */
-  graceMs?: number;
+  graceMs?: Duration;
 }
 
 export interface ConsumerControl {
@@ -64,7 +65,8 @@ export interface ScheduleInfo {
 export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> {
   checkStrictly(options, ["forMs", "until", ...CALL]);
   if (options.until && options.forMs !== undefined) throw invalid("a pause has forMs or until, not both");
-  return { forMs: integer("forMs", options.forMs, 1), untilMs: integer("until", options.until?.getTime()) };
+  const untilMs = options.until == null ? undefined : integer("until", epochMs("until", options.until));
+  return { forMs: milliseconds("forMs", options.forMs, 1), untilMs };
 }
 
 /** @internal */
@@ -74,7 +76,8 @@ export function limitsOf(options: LimitOptions = {}): Fields<wire.StreamLimitReq
   if (!Number.isInteger(options.rate ?? 0)) throw invalid(`rate is ${options.rate}, but must be whole: change perMs`);
   if (options.perMs !== undefined && options.rate === undefined) warn("perMs has no effect without rate");
   const deliveries = integer("rate", options.rate);
-  const rate = deliveries === undefined ? undefined : { deliveries, periodMs: integer("perMs", options.perMs ?? 1000) };
+  const rate =
+    deliveries === undefined ? undefined : { deliveries, periodMs: milliseconds("perMs", options.perMs ?? 1000) };
   return { inProgress: integer("inProgress", options.inProgress), rate };
 }
 
@@ -83,7 +86,10 @@ export function scheduleOf(body: Data, options: ScheduleOptions = {}): Fields<wi
   const own = ["everyMs", "cron", "timeZone", "missed", "overlap", "graceMs"];
   checkStrictly(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
   const { cron, timeZone, missed, overlap } = options;
-  const times = { everyMs: integer("everyMs", options.everyMs, 1), graceMs: integer("graceMs", options.graceMs, 1) };
+  const times = {
+    everyMs: milliseconds("everyMs", options.everyMs, 1),
+    graceMs: milliseconds("graceMs", options.graceMs, 1),
+  };
   return { ...times, cron, timeZone, missed, overlap, message: newMessage(body, options) };
 }
 

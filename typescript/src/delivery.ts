@@ -5,12 +5,13 @@ import type { StreamDelivery } from "./generated/atoll/v1/streams.js";
 import { Message } from "./message.js";
 import { CALL, checkOptions } from "./options.js";
 import type { StreamName } from "./stream.js";
+import type { Duration, Time } from "./time.js";
 import { runTransaction, type Transaction } from "./transaction.js";
 import { ignore, startTimer } from "./waiting.js";
 
 export interface NakOptions {
   /** The message comes again after this time. By default 1,000, doubled with each failure. */
-  delayMs?: number;
+  delayMs?: Duration;
   /** A text or an exception. Its first 1,024 bytes become the job's last error. */
   reason?: unknown;
 }
@@ -90,8 +91,8 @@ export class Delivery extends Message {
     return this.#settle((tx) => tx.reject(this, reason), options);
   }
 
-  /** Gives the message back for some milliseconds or until a time. That uses no try. */
-  async postpone(until: number | Date, options: CallOptions = {}): Promise<void> {
+  /** Gives the message back for a duration or until a time. That uses no try. */
+  async postpone(until: Duration | Time, options: CallOptions = {}): Promise<void> {
     checkOptions(options);
     return this.#settle((tx) => tx.postpone(this, until), options);
   }

@@ -6,7 +6,7 @@
 // A message whose ack is on its way no longer counts as in progress. So the ack and the call for the
 // next message travel together, and the shard answers both after one sync.
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import { Delivery, type DeliveryOwner } from "./delivery.js";
 import { AtollError } from "./errors.js";
@@ -14,6 +14,7 @@ import type { Guard } from "./generated/atoll/v1/atoll.js";
 import type { StreamFetchResponse, StreamJoin } from "./generated/atoll/v1/streams.js";
 import { type Fields, Streams } from "./methods.js";
 import type { Stream, StreamName } from "./stream.js";
+import type { Duration } from "./time.js";
 import { runTransaction } from "./transaction.js";
 import { Condition, endOfTurn, ignore, within } from "./waiting.js";
 
@@ -26,11 +27,11 @@ const ACKS_MAX = 128;
 
 export interface JoinOptions {
   /** The worker counts as crashed if it is silent for this time. By default 15,000. */
-  ttlMs?: number;
+  ttlMs?: Duration;
   /** The failures after which a message is a dead letter; 0 means no limit. By default the consumer's, or 5. */
   tries?: number;
   /** A message fails if the program has it for longer. By default there is no limit. */
-  holdMs?: number;
+  holdMs?: Duration;
   /** Messages of one key are processed one at a time, in order. */
   byKey?: boolean;
 }
@@ -51,9 +52,9 @@ export function joinOf({ name }: Stream, consumer: Data, prefetch: number, optio
     ...name,
     consumer: bytes(consumer),
     prefetch,
-    ttlMs: Math.max(Number(integer("ttlMs", options.ttlMs, 1) ?? 15_000), TTL_MS_MIN),
+    ttlMs: Math.max(Number(milliseconds("ttlMs", options.ttlMs, 1) ?? 15_000), TTL_MS_MIN),
     tries: integer("tries", options.tries),
-    holdMs: integer("holdMs", options.holdMs),
+    holdMs: milliseconds("holdMs", options.holdMs),
     byKey: options.byKey,
   };
 }
@@ -160,7 +161,9 @@ export class Fetcher implements DeliveryOwner {
     return { deliveries, pauseMs: Number(response.pauseMs), rejoined: response.rejoined };
   }
 
-  #acksFor(delivery: Delivery, { signal, timeoutMs }: CallOptions): Acks {
+  #acksFor(delivery: Delivery, limits: CallOptions): Acks {
+    const { signal } = limits;
+    const timeoutMs = this.connection.timeoutOf(limits);
     const { partition } = delivery;
     const open = this.#acks.get(partition);
     const hasSameLimits = open && open.options.signal === signal && open.options.timeoutMs === timeoutMs;

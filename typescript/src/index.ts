@@ -34,6 +34,7 @@ export type { ScanOptions } from "./scan.js";
 export type { ConnectOptions } from "./settings.js";
 export type { ReadOptions, Reader, Stream, StreamInfo, StreamOptions } from "./stream.js";
 export type { SendOptions, SubjectMessage, SubscribeOptions, Subscription } from "./subjects.js";
+export type { Duration, Time } from "./time.js";
 export type { Transaction } from "./transaction.js";
 export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
 export type { ConsumeOptions, Worker } from "./worker.js";

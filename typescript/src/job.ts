@@ -4,6 +4,7 @@ import type { Delivery } from "./delivery.js";
 import { postponementOf } from "./jobs.js";
 import { Message } from "./message.js";
 import type { Stream } from "./stream.js";
+import { type Duration, durationMs, epochMs, isDuration, type Time } from "./time.js";
 
 /** A message that a handler works on. */
 export class Job extends Message {
@@ -52,14 +53,16 @@ export class NeverRetry extends Error {
   }
 }
 
-/** A handler throws it to have its job come again after some milliseconds or at a time. That uses no try. */
+/** A handler throws it to have its job come again after a duration or at a time. That uses no try. */
 export class RetryLater extends Error {
   override readonly name = "RetryLater";
+  /** The delay in milliseconds, or the time. */
   readonly until: number | Date;
 
-  constructor(until: number | Date) {
+  constructor(until: Duration | Time) {
     postponementOf(until);
-    super(until instanceof Date ? `until ${until.toISOString()}` : `for ${until} ms`);
-    this.until = until;
+    const converted = isDuration(until) ? durationMs("the delay", until) : new Date(epochMs("the due time", until));
+    super(typeof converted === "number" ? `for ${converted} ms` : `until ${converted.toISOString()}`);
+    this.until = converted;
   }
 }

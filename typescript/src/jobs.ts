@@ -7,7 +7,7 @@ import type { CallOptions } from "./connection.js";
 import { invalid } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/streams.js";
 import { Message, PUBLISH, type PublishOptions } from "./message.js";
-import { numberOf } from "./options.js";
+import { type Duration, durationMs, epochMs, isDuration, type Time } from "./time.js";
 
 /** A node keeps no more bytes of a reason. */
 const REASON_LENGTH_MAX = 1024;
@@ -91,10 +91,8 @@ export function publishedJob({ partition, offset, duplicate }: wire.PublishedMes
 }
 
 /** @internal */
-export function dueTime(time: Date): bigint | undefined {
-  if (!(time as Partial<Date> | undefined)?.getTime)
-    throw invalid(`the due time is ${String(time)}, but must be a Date`);
-  return integer("the due time", Math.max(0, time.getTime()));
+export function dueTime(time: Time): bigint | undefined {
+  return integer("the due time", Math.max(0, epochMs("the due time", time)));
 }
 
 /** @internal */
@@ -105,9 +103,10 @@ export function pageLimit(given: number | undefined): number {
 }
 
 /** @internal */
-export function postponementOf(until: number | Date): { delayMs?: bigint; dueAtMs?: bigint } {
-  if (typeof until === "object") return { dueAtMs: dueTime(until) };
-  return { delayMs: integer("the delay", numberOf("the delay", until)) };
+export function postponementOf(until: Duration | Time): { delayMs?: bigint; dueAtMs?: bigint } {
+  return isDuration(until)
+    ? { delayMs: integer("the delay", durationMs("the delay", until)) }
+    : { dueAtMs: dueTime(until) };
 }
 
 /** @internal A program can throw any value. An error is followed by its causes, and the errors that it groups. */

@@ -1,8 +1,9 @@
-import { integer } from "./arguments.js";
+import { milliseconds } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { AtollError, hasCode, timedOut } from "./errors.js";
 import { Coordination } from "./methods.js";
 import { Resource } from "./resource.js";
+import type { Duration } from "./time.js";
 import { Condition, sleep, startTimer } from "./waiting.js";
 
 /** The share of the TTL that the client relies on. The rest allows for clocks of unequal speed. */
@@ -14,7 +15,7 @@ const CHECK_MS = 500;
 
 export interface LeaseOptions extends CallOptions {
   /** The lease ends if it is not renewed for this time. By default 15,000, and at least 2,000. */
-  ttlMs?: number;
+  ttlMs?: Duration;
 }
 
 /** The key selects the shard. A lease without it can hold any key. */
@@ -58,9 +59,9 @@ export class Lease extends Resource {
   }
 
   /** @internal Asks for the lease, and starts its renewals. */
-  async grant(options: LeaseOptions & { lockDelayMs?: number }): Promise<void> {
-    const ttlMs = integer("ttlMs", options.ttlMs, 1) ?? 15_000n;
-    const request = { ...this.#place, ttlMs, lockDelayMs: integer("lockDelayMs", options.lockDelayMs) };
+  async grant(options: LeaseOptions & { lockDelayMs?: Duration }): Promise<void> {
+    const ttlMs = milliseconds("ttlMs", options.ttlMs, 1) ?? 15_000n;
+    const request = { ...this.#place, ttlMs, lockDelayMs: milliseconds("lockDelayMs", options.lockDelayMs) };
     const sentAt = now();
     const limits = { timeoutMs: options.timeoutMs, signal: this.stopped };
     const granted = await this.connection.command(Coordination.grantLease, request, limits);

@@ -3,7 +3,7 @@
 // Each request for a lock has a lease of its own as its session. Revoking that lease releases the
 // lock or leaves the queue, and no delayed attempt can take the lock afterwards.
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import { type AcquireResponse, type Guard, LockMode_Kind, type ObserveResponse } from "./generated/atoll/v1/atoll.js";
@@ -11,6 +11,7 @@ import { Lease, type LeaseOptions } from "./lease.js";
 import { Coordination } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
 import { Feed } from "./resource.js";
+import type { Duration } from "./time.js";
 import { ignore, within } from "./waiting.js";
 
 /** Each repeat of a waiting request is a write, so repeats are at least this far apart. */
@@ -25,9 +26,9 @@ export const LOCK = ["ttlMs", "waitMs", "lockDelayMs"];
 /** The signal ends the wait. It does not release a lock that was granted. */
 export interface LockOptions extends LeaseOptions {
   /** Fails with `TimeoutError` if others have the lock for so long. By default this call's `timeoutMs`, or no limit. */
-  waitMs?: number;
+  waitMs?: Duration;
   /** How long the lock stays unavailable if its holder's TTL runs out. */
-  lockDelayMs?: number;
+  lockDelayMs?: Duration;
 }
 
 interface Claim {
@@ -180,7 +181,7 @@ export async function acquire<Held extends HeldLock>(
   options: LockOptions,
 ): Promise<Held> {
   const isLimited = options.waitMs === undefined && options.timeoutMs !== undefined;
-  const waitMs = isLimited ? connection.timeoutOf(options) : Number(integer("waitMs", options.waitMs) ?? Infinity);
+  const waitMs = isLimited ? connection.timeoutOf(options) : Number(milliseconds("waitMs", options.waitMs) ?? Infinity);
   const waitEnds = performance.now() + waitMs;
   const deadline = isLimited ? waitEnds : Infinity;
   for (let isFirst = true; ; isFirst = false) {

@@ -1,9 +1,10 @@
 // The messages of streams, and their form in the schema.
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, milliseconds } from "./arguments.js";
 import { invalid } from "./errors.js";
 import * as wire from "./generated/atoll/v1/streams.js";
 import type { Fields } from "./methods.js";
+import type { Duration } from "./time.js";
 
 export interface PublishOptions {
   /** A message with the id of one from the last two minutes is left out. */
@@ -13,7 +14,7 @@ export interface PublishOptions {
   subject?: string;
   headers?: Record<string, Data>;
   /** Consumers get the message after this time. */
-  delayMs?: number;
+  delayMs?: Duration;
 }
 
 /** @internal */
@@ -57,7 +58,7 @@ export function newMessage(body: Data, options: PublishOptions): Fields<wire.New
     key: bytes(options.key ?? ""),
     subject: bytes(options.subject ?? ""),
     headers: headers.map(([name, value]) => ({ name: bytes(name), value: bytes(value) })),
-    delayMs: integer("delayMs", options.delayMs),
+    delayMs: milliseconds("delayMs", options.delayMs),
   };
 }
 

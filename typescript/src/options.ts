@@ -12,7 +12,7 @@ const FLAG: Type = ["true or false", (it) => typeof it === "boolean" || it === 0
 const TEXT: Type = ["a string", (it) => typeof it === "string"];
 const RECORD: Type = ["a plain object", isPlain];
 
-/** A name has the same type in all calls. Numbers and data are checked where they are converted. */
+/** A name has the same type in all calls. Numbers, times and data are checked where they are converted. */
 const TYPES: Record<string, Type> = {
   byKey: FLAG,
   cron: TEXT,
@@ -36,7 +36,6 @@ const TYPES: Record<string, Type> = {
   timeZone: TEXT,
   tls: ["a plain object", (it) => it === false || isPlain(it)],
   tlsDir: TEXT,
-  until: ["a Date", (it) => typeof (it as Partial<Date>).getTime === "function"],
   user: TEXT,
   weights: ["an array", Array.isArray],
   work: FLAG,
@@ -73,10 +72,10 @@ export function warn(message: string): void {
 }
 
 /** Converts a bigint, or text such as that of an environment variable. */
-export function numberOf(name: string, value: unknown): number {
+export function numberOf(name: string, value: unknown, expected = "a number"): number {
   const isText = typeof value === "string" && value.trim() !== "";
   if (isText || typeof value === "number" || typeof value === "bigint" || value === null) return Number(value);
-  throw invalid(`${name} has the type ${typeOf(value)}, but must be a number`);
+  throw invalid(`${name} has the type ${typeOf(value)}, but must be ${expected}`);
 }
 
 export function isPlain(value: unknown): value is Record<string, unknown> {
@@ -87,6 +86,6 @@ function isTexts(value: unknown): boolean {
   return Array.isArray(value) && value.every((it) => typeof it === "string");
 }
 
-function typeOf(value: unknown): string {
+export function typeOf(value: unknown): string {
   return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }

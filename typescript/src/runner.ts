@@ -11,9 +11,10 @@ import type { Delivery } from "./delivery.js";
 import { AtollError, closed, invalid } from "./errors.js";
 import { ANSWER_MS_MAX, Fetcher, joinOf, type JoinOptions } from "./fetcher.js";
 import { Job, NeverRetry, RetryLater } from "./job.js";
-import { CALL, checkStrictly, numberOf } from "./options.js";
+import { CALL, checkStrictly } from "./options.js";
 import { QueuePoller } from "./queue-poller.js";
 import type { Stream } from "./stream.js";
+import { type Duration, durationMs } from "./time.js";
 import { runTransaction, type Transaction } from "./transaction.js";
 import { Condition, endOfTurn, ignore, onAbort, within, yieldIfDue } from "./waiting.js";
 
@@ -49,7 +50,7 @@ export interface WorkOnQueuesOptions extends WorkOptions {
 
 export interface StopOptions {
   /** How long the handlers may run on. By default 30,000. */
-  graceMs?: number;
+  graceMs?: Duration;
 }
 
 /** @internal */
@@ -155,7 +156,7 @@ export class Runner implements AsyncDisposable {
    */
   async stop(options: StopOptions = {}): Promise<void> {
     checkStrictly(options, ["graceMs"]);
-    const graceMs = numberOf("graceMs", options.graceMs ?? GRACE_MS);
+    const graceMs = durationMs("graceMs", options.graceMs ?? GRACE_MS);
     if (!(graceMs >= 0)) throw invalid(`graceMs is ${graceMs}, but must be 0 or more`);
     this.#graceEndsAt = Math.min(this.#graceEndsAt, performance.now() + graceMs);
     this.#isStopping = true;

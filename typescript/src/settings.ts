@@ -1,9 +1,10 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, milliseconds } from "./arguments.js";
 import { invalid } from "./errors.js";
 import { checkOptions, checkStrictly } from "./options.js";
+import type { Duration } from "./time.js";
 
 export interface ConnectOptions {
   /**
@@ -12,7 +13,7 @@ export interface ConnectOptions {
    */
   endpoints?: string | readonly string[];
   /** The limit of each call, with its retries. By default 10,000. */
-  timeoutMs?: number;
+  timeoutMs?: Duration;
   /** A folder with ca.crt, and optionally tls.crt and tls.key. By default ATOLL_TLS_DIR. */
   tlsDir?: string;
   /** The content of those files, instead of `tlsDir`. */
@@ -36,7 +37,7 @@ export function settingsOf(options: ConnectOptions) {
   // The address is not repeated in the message, since a URL may contain a password.
   const wrong = addresses.findIndex((address) => !/^([\w.-]+|\[[\w:.]+\]):\d+$/.test(address));
   if (wrong >= 0) throw invalid(`endpoint ${wrong + 1} does not have the form host:port`);
-  const timeoutMs = Number(integer("timeoutMs", options.timeoutMs, 1) ?? 10_000);
+  const timeoutMs = Number(milliseconds("timeoutMs", options.timeoutMs, 1) ?? 10_000);
   return { addresses, timeoutMs, tls: tlsOf(options), login: loginOf(options) };
 }
 

@@ -1,4 +1,4 @@
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import * as controls from "./controls.js";
 import { invalid } from "./errors.js";
@@ -12,13 +12,14 @@ import { CALL, checkOptions, checkStrictly } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { Feed } from "./resource.js";
 import { Runner, type WorkOptions } from "./runner.js";
+import type { Duration, Time } from "./time.js";
 import type { Transaction } from "./transaction.js";
 import { type ConsumeOptions, Worker } from "./worker.js";
 
 export interface StreamOptions extends CallOptions {
   /** A message is removed once every consumer has acknowledged it. */
   work?: boolean;
-  maxAgeMs?: number;
+  maxAgeMs?: Duration;
   /** By default 1 GiB. */
   maxBytes?: number;
   maxMessages?: number;
@@ -83,7 +84,7 @@ export class Stream {
     checkOptions(options, ["work", "maxAgeMs", "maxBytes", "maxMessages", "partitions", "subjects", ...CALL]);
     const limits = {
       work: options.work,
-      maxAgeMs: integer("maxAgeMs", options.maxAgeMs, 1),
+      maxAgeMs: milliseconds("maxAgeMs", options.maxAgeMs, 1),
       maxBytes: integer("maxBytes", options.maxBytes, 1),
       maxMessages: integer("maxMessages", options.maxMessages, 1),
     };
@@ -109,7 +110,7 @@ export class Stream {
   /** As `publishJob`, for a job that is due at `time` by the cluster's clock. */
   async publishJobAt(
     body: Data,
-    time: Date,
+    time: Time,
     options: Omit<jobs.JobOptions, "delayMs"> & CallOptions = {},
   ): Promise<jobs.PublishedJob> {
     return this.#publishJob(body, options, jobs.dueTime(time));

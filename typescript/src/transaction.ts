@@ -13,6 +13,7 @@ import {
   type IncrementOptions,
   integer,
   type KeyRange,
+  milliseconds,
   putOf,
   type PutOptions,
   rangeOf,
@@ -32,6 +33,7 @@ import { type Fields, Kv } from "./methods.js";
 import { checkOptions, checkStrictly } from "./options.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import type { Stream } from "./stream.js";
+import type { Duration, Time } from "./time.js";
 import { sleep } from "./waiting.js";
 
 const { MOD_REVISION, COUNT } = wire.Compare_Target;
@@ -148,7 +150,7 @@ export class Transaction {
   }
 
   /** Publishes a job that is due at `time`. Read the result after the commit. */
-  publishAt(stream: Stream, body: Data, time: Date, options: Omit<JobOptions, "delayMs"> = {}): Publication {
+  publishAt(stream: Stream, body: Data, time: Time, options: Omit<JobOptions, "delayMs"> = {}): Publication {
     return this.#addJob(stream, body, options, { dueAtMs: dueTime(time) });
   }
 
@@ -203,7 +205,11 @@ export class Transaction {
   nak(delivery: Delivery, options: NakOptions = {}): void {
     checkOptions(options, ["delayMs", "reason"]);
     const { keyspace, receipt } = delivery;
-    const nak = { delivery: receipt, pauseMs: integer("delayMs", options.delayMs), reason: reasonText(options.reason) };
+    const nak = {
+      delivery: receipt,
+      pauseMs: milliseconds("delayMs", options.delayMs),
+      reason: reasonText(options.reason),
+    };
     this.#part(keyspace).messages.push({ nak });
     this.deliveries.add(delivery);
   }
@@ -215,8 +221,8 @@ export class Transaction {
     this.deliveries.add(delivery);
   }
 
-  /** Gives the message back for some milliseconds or until a time. That uses no try. */
-  postpone(delivery: Delivery, until: number | Date): void {
+  /** Gives the message back for a duration or until a time. That uses no try. */
+  postpone(delivery: Delivery, until: Duration | Time): void {
     const { keyspace, receipt } = delivery;
     const postpone = { delivery: receipt, ...postponementOf(until) };
     this.#part(keyspace).messages.push({ postpone });

@@ -8,7 +8,7 @@ import * as imported from "atoll-client";
 import { build } from "esbuild";
 
 import { Cluster, run } from "./cluster.ts";
-import { newProject } from "./project.ts";
+import { newProject, typeCheck } from "./project.ts";
 
 test("import and require give the same classes", () => {
   assert.deepEqual({ ...imported }, { ...createRequire(import.meta.url)("atoll-client") });
@@ -32,4 +32,19 @@ test("minified bundles reach a node, and their errors keep their names", async (
     await build({ stdin, format, outfile, banner: { js }, bundle: true, minify: true, platform: "node" });
     assert.equal((await run(process.execPath, [outfile])).stdout, "NotFoundError\n");
   }
+});
+
+test("the types compile with and without Temporal in the program's lib", async () => {
+  const start = `import { connect } from "atoll-client";
+    const queue = (await connect({ timeoutMs: 1000 })).keyspace().stream("a");
+    // @ts-expect-error A string is no duration.
+    await queue.pause("c", { forMs: "1h" });
+    await queue.pause("c", { until: new Date() });`;
+  const withTemporal = `${start}
+    await queue.pause("c", { forMs: Temporal.Duration.from("PT1H"), until: Temporal.Now.instant() });
+    // @ts-expect-error An instant is no duration.
+    await queue.pause("c", { forMs: Temporal.Now.instant() });`;
+  using project = newProject({ "plain.ts": start, "temporal.ts": withTemporal });
+  await typeCheck(project.path, "--lib es2023 plain.ts");
+  await typeCheck(project.path, "--lib esnext temporal.ts");
 });
