@@ -26,7 +26,7 @@ use atoll_state_machine::stream::OPEN_MAX;
 use atoll_transport::call::encode_delivery;
 use atoll_wire::v1 as pb;
 use futures_util::StreamExt as _;
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -412,12 +412,29 @@ impl Fetch<'_> {
             || !reports.is_renewed(&self.stream, &self.join.consumer, lease)
     }
 
-    /// Renews the leases and waits for deliveries. A renewal takes about as long as the answer of a
-    /// partition that has messages. So after the renewals, far partitions have had their turn too.
+    /// Renews the leases and waits for deliveries.
     async fn poll(&mut self) -> Polled {
-        let (began, needs_renewal) = (Instant::now(), self.needs_renewal());
+        let began = Instant::now();
+        let mut polled = self.ask_partitions(began).await;
+        self.renewed_at = (polled.renewed == self.parts.len()).then_some(began);
+        self.state.may_be_busy &= self.renewed_at.is_none();
+        polled.lost.sort_unstable();
+        polled.lost.dedup();
+        polled
+    }
+
+    /// A shard without deliveries does not answer a poll, so only a renewal that is sent after the
+    /// poll tells an empty partition from a slow one. No call ends empty before its renewals.
+    async fn ask_partitions(&self, began: Instant) -> Polled {
+        let needs_renewal = self.needs_renewal();
         let report = self.state.may_be_busy.then_some(ProgramState::Asking);
-        let renewals = OptionFuture::from(needs_renewal.then(|| self.renew(report)));
+        let renewals = async {
+            if !needs_renewal {
+                // A busy worker gets its deliveries before this time, and saves the renewal.
+                sleep_until(self.wait_ends.min(began + PARTITION_WAIT)).await;
+            }
+            self.renew(report).await
+        };
         let mut renewals = std::pin::pin!(renewals);
         let (parts, members, interval) = (&self.parts, &self.state.members, self.interval);
         let poll = |at: usize| {
@@ -433,8 +450,8 @@ impl Fetch<'_> {
         let mut turns = (0..parts.len()).map(|at| (at + self.state.calls as usize) % parts.len());
         let first = turns.by_ref().take(self.room().max(FIRST_PARTITIONS));
         let mut polls: FuturesUnordered<_> = first.map(poll).collect();
-        let (mut polled, mut is_renewed, mut found_at) = (Polled::default(), !needs_renewal, None);
-        while !is_renewed || !polled.has_result() {
+        let (mut polled, mut is_renewed, mut found_at) = (Polled::default(), false, None);
+        while !polled.has_result() || needs_renewal && !is_renewed {
             let ends = found_at.map_or(self.wait_ends, |at| at + PARTITION_WAIT);
             let may_ask_others = turns.len() > 0 && !polled.has_result();
             tokio::select! {
@@ -443,7 +460,7 @@ impl Fetch<'_> {
                     polled.add(at, result);
                     found_at = found_at.or((!polled.deliveries.is_empty()).then(Instant::now));
                 }
-                Some(renewals) = &mut renewals, if !is_renewed => {
+                renewals = &mut renewals, if !is_renewed => {
                     is_renewed = true;
                     polled.renewed = renewals.renewed;
                     polled.lost.extend(renewals.lost);
@@ -459,11 +476,6 @@ impl Fetch<'_> {
                 () = sleep_until(ends), if is_renewed || found_at.is_some() => break,
             }
         }
-        drop(polls);
-        self.renewed_at = (polled.renewed == self.parts.len()).then_some(began);
-        self.state.may_be_busy &= self.renewed_at.is_none();
-        polled.lost.sort_unstable();
-        polled.lost.dedup();
         polled
     }
 

@@ -117,6 +117,24 @@ async fn worker_keeps_its_messages_through_a_lost_response_a_killed_node_and_a_s
     assert_eq!(leases["leases"], json!([]));
 }
 
+/// A runner with priorities takes an empty response to mean that it may begin a less urgent job.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shortest_wait_finds_a_waiting_message() {
+    let cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["stream", "create", "jobs", "--work"]).await;
+    let mut worker = Worker::new(json!({ "ttl_ms": 120_000 }));
+    (worker.request["wait_ms"], worker.request["report_later"]) = (json!(1), json!(true));
+    worker.fetch(&cluster, 0).await;
+    // The shard needs longer than the wait to return such a message.
+    let message = json!({ "body": "x".repeat(200_000) });
+    call(&cluster, "streams/publish", &json!({ "stream": "jobs", "messages": vec![message; 10] }));
+    for number in 0..10 {
+        let response = worker.fetch(&cluster, 0).await;
+        assert!(response["deliveries"][0].is_object(), "message {number}: {response}");
+        call(&cluster, "streams/ack", &ack_of(&response["deliveries"][0]));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_that_skips_renewals_keeps_its_lease() {
     let cluster = Cluster::start(1, &[]).await;
