@@ -284,6 +284,7 @@ pub const ALL: &[&str] = &[
     "the log was cut beyond a snapshot while it was installed",
     "the log was kept for a member that lags",
     "the planners were replaced",
+    "values without a checksum were damaged",
     "values without another copy were damaged",
     "what a failed write left was scrubbed",
 ];

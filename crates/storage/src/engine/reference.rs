@@ -107,6 +107,6 @@ mod tests {
 
     #[test]
     fn fuzz_reference() {
-        atoll_fuzz::check(Reference::decode);
+        atoll_fuzz::check_from([[1; 8 + HEAD_BYTES]], Reference::decode);
     }
 }
