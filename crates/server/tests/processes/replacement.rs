@@ -63,7 +63,7 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     let spec = |name: &str, protocol| KeyspaceSpec { protocol, ..KeyspaceSpec::new(name) };
     client.create_keyspace(&spec("orders", Protocol::PrimaryBackup)).await.unwrap();
     let orders = Settings::of(&client.newest_catalog().await.unwrap(), "orders");
-    assert_eq!((orders.replicas, orders.min_in_sync), (Some(3), Some(2)));
+    assert_eq!((orders.replicas, orders.min_in_sync), (None, Some(2)));
 
     let carts = KeyspaceSpec { shards: Some(1), ..spec("carts", Protocol::Leaderless) };
     client.create_keyspace(&carts).await.unwrap();

@@ -101,7 +101,7 @@ fn new_keyspaces_follow_their_policy_and_stay_there() {
         (Protocol::Raft, None, "home=eu only=eu", "eu eu eu"),
         (Protocol::Raft, None, "home=eu read=us,ap", "eu ap+ eu eu us+"),
         (Protocol::Raft, None, "home=us survive read=ap", "us ap eu"),
-        (Protocol::PrimaryBackup, None, "home=ap read=eu", "ap ap eu+"),
+        (Protocol::PrimaryBackup, None, "home=ap read=eu", "ap ap ap eu+"),
         (Protocol::PrimaryBackup, None, "home=ap survive", "ap eu us"),
         (Protocol::Leaderless, None, "only=us", "us us us"),
         (Protocol::Raft, Some(1), "only=us", "us"),

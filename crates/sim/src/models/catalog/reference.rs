@@ -146,12 +146,12 @@ impl Reference {
     }
 
     fn create(&mut self, spec: &KeyspaceSpec, minimum: Option<u32>) -> Option<()> {
-        let (default, allowed): (u32, &[u32]) = match spec.protocol {
-            Protocol::Raft => (3, &[1, 3]),
-            Protocol::PrimaryBackup => (2, &[2, 3]),
-            Protocol::Leaderless => (3, &[1, 2, 3]),
+        let allowed: &[u32] = match spec.protocol {
+            Protocol::Raft => &[1, 3],
+            Protocol::PrimaryBackup => &[2, 3],
+            Protocol::Leaderless => &[1, 2, 3],
         };
-        let replicas = spec.replicas.unwrap_or(default);
+        let replicas = spec.replicas.unwrap_or(3);
         let has_in_sync = spec.protocol == Protocol::PrimaryBackup;
         require(allowed.contains(&replicas) && spec.shards? > 0)?;
         require(minimum.is_none_or(|it| has_in_sync && (1..=replicas).contains(&it)))?;
@@ -159,7 +159,7 @@ impl Reference {
             id: KeyspaceId(self.next_id),
             protocol: spec.protocol,
             shards: vec![replicas as usize; spec.shards? as usize],
-            min_in_sync: has_in_sync.then_some(minimum.unwrap_or(1)),
+            min_in_sync: has_in_sync.then_some(minimum.unwrap_or(2)),
             quota: Quota::default(),
             partitioned: BTreeMap::new(),
         };
