@@ -219,6 +219,6 @@ fn encode_side(
 /// The transaction was applied, but a range result is too large to return. From cluster format 8 on,
 /// the shard refuses such a transaction instead.
 fn too_much() -> Status {
-    let text = "etcdserver: txn was applied, but a range in it exceeds one page: set a limit";
+    let text = "etcdserver: txn was applied, but a range in it exceeds one page";
     Status::new(Code::ResourceExhausted, text)
 }

@@ -11,7 +11,9 @@
 
 use atoll_api::access::count_ranges;
 use atoll_api::pull_op::PullOp;
-use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
+use atoll_api::{
+    Compare, KeyEnd, KeyValue, Op, PutOp, RangePage, RangeQuery, StreamOp, TxnOp, TxnStep,
+};
 use atoll_base::{Code, Feature};
 use atoll_storage::Direction;
 use atoll_storage::engine::ChangeSet;
@@ -21,6 +23,7 @@ use super::txn::holds_for;
 use super::write::{KvBatch, next_version};
 use super::{check_covers, holds_in_range};
 use crate::knobs;
+use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
 use crate::overlay::Scratch;
 use crate::stop::{Stop, refuse};
@@ -96,6 +99,7 @@ impl KvBatch<'_> {
         let last_range = steps.iter().rposition(|step| matches!(step, TxnStep::Range(_)));
         let mut scratch = Scratch { below: &self.overlay, changes: ChangeSet::default() };
         let mut sizes = Sizes::default();
+        let mut writes = 0;
         for (place, step) in steps.iter().enumerate() {
             let changes = (Some(place) < last_range).then_some(&mut scratch.changes);
             match step {
@@ -121,29 +125,45 @@ impl KvBatch<'_> {
                         self.check_sizes(&sizes, meter)?;
                     }
                 }
-                TxnStep::Range(query) => {
-                    let reads = match query.at {
-                        Some(_) => meter.on(&self.overlay),
-                        None => meter.on(&scratch),
-                    };
-                    match read_range(&reads, &self.scope, &self.limits, self.state.revision, query)
-                    {
-                        Ok(page) if self.needs_whole_ranges && !page.is_whole(query) => {
-                            let text = "transaction refused: one of its ranges exceeds a page";
-                            return refuse(Code::TooLarge, text);
-                        }
-                        Ok(page) => {
-                            sizes.returned += page.kvs.iter().map(KeyValue::cost).sum::<u64>()
-                        }
-                        Err(Stop::Refused(_)) => {}
-                        Err(broken) => return Err(broken),
+                TxnStep::Range(query) => match self.try_range(query, meter, &scratch, writes) {
+                    Ok(page) if self.needs_whole_ranges && !page.is_whole(query) => {
+                        let text = "transaction refused: one of its ranges exceeds a page";
+                        return refuse(Code::TooLarge, text);
                     }
-                }
+                    Ok(page) => sizes.returned += page.kvs.iter().map(KeyValue::cost).sum::<u64>(),
+                    Err(Stop::Refused(_)) => {}
+                    Err(broken) => return Err(broken),
+                },
                 TxnStep::Txn(_) | TxnStep::Stream(_) => {}
             }
+            writes += u64::from(!matches!(step, TxnStep::Range(_)));
             self.check_sizes(&sizes, meter)?;
         }
         Ok(())
+    }
+
+    /// Reads a range as it will be after the earlier steps, of which `writes` may change
+    /// keys. Their changes are in `scratch`.
+    fn try_range(
+        &self,
+        query: &RangeQuery,
+        meter: &Meter,
+        scratch: &Scratch<'_, '_>,
+        writes: u64,
+    ) -> Result<RangePage, Stop> {
+        let revision = self.state.revision;
+        if query.at.is_none() {
+            return read_range(&meter.on(scratch), &self.scope, &self.limits, revision, query);
+        }
+        let reads = meter.on(&self.overlay);
+        if !self.needs_whole_ranges || writes == 0 {
+            return read_range(&reads, &self.scope, &self.limits, revision, query);
+        }
+        // After a write even the present revision is past. A read of the past also visits the keys
+        // that don't exist at its revision, among them those that the earlier steps have added.
+        let page_visits_max = self.limits.page_visits_max.saturating_sub(writes);
+        let limits = MachineLimits { page_visits_max, ..self.limits.clone() };
+        read_range(&reads, &self.scope, &limits, revision.next(), query)
     }
 
     fn try_put(

@@ -90,6 +90,24 @@ fn etcd_transaction_whose_range_exceeds_a_page_is_refused_without_effect() {
 }
 
 #[test]
+fn etcd_transaction_is_refused_if_its_write_makes_a_read_of_the_past_too_long() {
+    let put = |key: &'static str| PutOp { key: key.into(), ..PutOp::default() };
+    // The read visits the deleted key, and each key that the transaction adds.
+    for (page_visits_max, expected) in [(3, None), (2, Some(Code::TooLarge))] {
+        let mut replica = Replica::new(MachineLimits { page_visits_max, ..Default::default() });
+        replica.succeed(0, Op::Put(put("k1")));
+        replica.succeed(0, Op::Put(put("k2")));
+        let delete = DeleteOp { key: "k2".into(), end: KeyEnd::Single, prev_kv: false };
+        replica.succeed(0, Op::Delete(delete));
+        let query = RangeQuery::new(Bytes::from("k"), KeyEnd::of_prefix(b"k"));
+        let query = RangeQuery { at: Some(replica.state_machine.revision()), ..query };
+        let then = vec![TxnStep::Put(put("k3")), TxnStep::Range(query)];
+        let op = Op::EtcdRangeTxn(TxnOp { then, ..TxnOp::default() });
+        assert_eq!(code(&replica.run(1, Command::anonymous(op))), expected);
+    }
+}
+
+#[test]
 fn budgets_do_not_look_at_the_keys_of_another_shard() {
     let mut left = replica(Op::UseFormat4Rules);
     let mut right = left.split(1, &"k".into(), Epoch(2));
