@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{ChildStdin, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, Once, PoisonError};
 
 use super::output::note;
 
@@ -40,7 +40,10 @@ impl Watched {
         if let Err(error) = watchdog.send_targets() {
             // The container image has no shell. There this process is the first one, and the
             // container ends with it.
-            note!("atoll: if atoll is killed, its command keeps running: /bin/sh failed: {error}");
+            static NOTED: Once = Once::new();
+            NOTED.call_once(|| {
+                note!("atoll: if atoll is killed, its command keeps running: /bin/sh: {error}");
+            });
         }
         Self { target }
     }
