@@ -243,6 +243,10 @@ fn faulty_wasm_modules_fail_with_the_cause() {
         let error = run(&wasm_job(dir.path(), &code, None), false).unwrap_err().to_string();
         assert!(error.contains("f.wat") && error.contains(cause), "{cause}: {error}");
     }
+    // These 16 million rounds took nearly all the fuel of a call in 0.5.0.
+    let round = "(local.tee 1 (i32.add (local.get 1) (i32.const 1)))";
+    let long = format!("(loop (br_if 0 (i32.lt_u {round} (i32.const 16000000))))");
+    assert_eq!(run(&wasm_job(dir.path(), &module(1, &long), None), false).unwrap(), b"");
     let skipping = wasm_job(dir.path(), &module(1, "unreachable"), None).skip_bad(1);
     assert_eq!(run(&skipping, false).unwrap(), b"");
 }

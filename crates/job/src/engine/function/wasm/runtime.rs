@@ -16,11 +16,11 @@ const TABLE_ELEMENTS_MAX: usize = 1 << 20;
 const EMITTED_BYTES_MAX: usize = 64 << 20;
 /// Bytes that are kept of a counter's name or a line of the log.
 const TEXT_BYTES_MAX: usize = 1 << 10;
-/// Fuel of a call, about one unit per instruction. It grows with the input so far, because a call
-/// may flush all that the module has gathered.
-const FUEL_MIN: u64 = 50_000_000;
-const FUEL_PER_BYTE: u64 = 10_000;
-const FUEL_MAX: u64 = 10_000_000_000;
+/// Fuel of a call, one unit per instruction of the module. It grows with the input so far, because a
+/// call may flush all that the module has gathered.
+const FUEL_MIN: u64 = 150_000_000;
+const FUEL_PER_BYTE: u64 = 30_000;
+const FUEL_MAX: u64 = 30_000_000_000;
 
 /// A compiled module, and which of its functions the job uses.
 #[derive(Clone)]
