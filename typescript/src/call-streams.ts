@@ -42,10 +42,6 @@ export class CallStreams {
     this.#owner = owner;
   }
 
-  get isOpen(): boolean {
-    return this.#stream?.accepts(0) ?? false;
-  }
-
   /** Returns the stream, if it takes this call. */
   streamFor({ path, metadata, isRepeat }: Attempt, bytes: number): CallStream | undefined {
     if (isRepeat || !PATHS.has(path)) return undefined;

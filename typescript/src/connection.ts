@@ -104,11 +104,6 @@ export class Connection {
     return this.#order.run(turn, this.timeoutOf(options), options?.signal);
   }
 
-  /** Whether a call that is sent now probably goes into a stream, where others can follow it. */
-  get hasStream(): boolean {
-    return this.#current.hasStream;
-  }
-
   /** Makes a call that has no effect. */
   async read<Q, R>(method: Method<Q, R>, request: Fields<Q>, options?: RepeatOptions): Promise<R> {
     try {
@@ -125,7 +120,7 @@ export class Connection {
 
   /** Makes a call with a command id, so that it is applied at most once. */
   command<Q extends Command, R>(method: Method<Q, R>, request: Fields<Q>, options: RepeatOptions = {}): Promise<R> {
-    return this.#admit(request, options, async (deadline) => {
+    const response = this.#admit(request, options, async (deadline) => {
       for (;;) {
         const id = this.#ids.begin();
         try {
@@ -140,6 +135,8 @@ export class Connection {
         }
       }
     });
+    if (options.place) options.place.response = response;
+    return response;
   }
 
   /** As `write`, for renewals, releases and long polls. They neither wait for other calls nor delay them. */
@@ -250,6 +247,7 @@ export class Connection {
       const isRepeat = failures > 0 || options.isBeside;
       const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal, after, isRepeat };
       const answer = route.endpoint.call(attempt, encoded).then(method.decode);
+      place?.onAttempt(after);
       // A call that fails again and again would have the later ones sent each time.
       if (attempt.shared && failures === 0) place?.offer(attempt.shared);
       try {
@@ -271,6 +269,7 @@ export class Connection {
         }
         // An expired id leaves only the earlier attempts in doubt.
         if (error.happened !== "no" && error.code !== "session_expired") happened = "maybe";
+        if (happened === "maybe" && place?.giveWay()) throw error;
         if (!options.attemptMs && performance.now() - sentAt > timeoutMs / 2) {
           attemptMs = Math.min(2 * attemptMs, ATTEMPT_MS_MAX);
         }
@@ -280,6 +279,7 @@ export class Connection {
       }
       route.endpoint.silentAt = performance.now();
       this.#leave(route);
+      if (place?.giveWay()) throw timedOut(`the call has got no response within ${attemptMs} ms`);
       const repeat = (signal: AbortSignal) =>
         this.#repeat(method, request, deadline, { ...options, signal, isBeside: true });
       return race({ attempt, answer, happened }, repeat);

@@ -77,10 +77,6 @@ export class Endpoint {
     });
   }
 
-  get hasStream(): boolean {
-    return this.#streams.isOpen;
-  }
-
   /** Makes a unary call, in the stream of calls if that takes it. */
   call(attempt: Attempt, request: Buffer): Promise<Buffer> {
     const stream = attempt.after?.stream ?? this.#streams.streamFor(attempt, request.length);

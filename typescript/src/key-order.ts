@@ -8,6 +8,7 @@
 // - In a stream of calls, a call follows the one before it in the same message, and the node keeps
 //   their order.
 // - Reads don't wait for reads.
+// - A read that has lost its response lets the writes that have followed it end first.
 
 import type { SharedCall } from "./call-stream.js";
 import { AtollError, timedOut } from "./errors.js";
@@ -56,17 +57,18 @@ interface Queue {
   last: Place | undefined;
   calls: number;
   bytes: number;
-  /** The number of the last call, and of the last write. */
-  lastNumber: number;
-  lastWrite: number;
 }
 
 /** A call in the order of its key. */
 export class Place {
   previous: Place | undefined;
   next: Place | undefined;
-  /** Whether a repeat has the first result, even after the later calls have taken effect. */
-  mayBeFollowed: boolean;
+  /** Whether it can still get its result after the later calls have taken effect. */
+  mayBeFollowed = true;
+  /** The response to its command, which has the revision of a write. */
+  response: Promise<unknown> | undefined;
+  /** The writes that a read has given way to. */
+  overtakenBy: Place[] | undefined;
   hasBegun = false;
   /** Whether it has begun before the earlier calls have ended. */
   follows = false;
@@ -75,27 +77,17 @@ export class Place {
   readonly turn: Turn<unknown, unknown>;
   readonly limits: Limits;
   readonly #queue: Queue;
-  readonly #number: number;
   #isFree = false;
   #attempt: SharedCall | undefined;
+  /** The calls that follow each other in the message of its last attempt, unless it was alone there. */
+  #chain: Place[] | undefined;
   #changed: Condition | undefined;
 
   constructor(queue: Queue, turn: Turn<unknown, unknown>, limits: Limits) {
     this.#queue = queue;
     this.turn = turn;
     this.limits = limits;
-    this.mayBeFollowed = !turn.isRead;
-    this.#number = ++queue.lastNumber;
-    if (!turn.isRead) queue.lastWrite = this.#number;
-    this.previous = queue.last;
-    if (queue.last) queue.last.next = this;
-    queue.last = this;
-    queue.calls++;
-    queue.bytes += turn.bytes;
-  }
-
-  get hasLaterWrite(): boolean {
-    return this.#queue.lastWrite > this.#number;
+    this.#insertAfter(queue.last);
   }
 
   /** The attempt behind which a request of this size can be sent now. */
@@ -132,6 +124,36 @@ export class Place {
     }
   }
 
+  /** An attempt has begun, behind that of the previous call if `after` is given. */
+  onAttempt(after: SharedCall | undefined): void {
+    const { previous } = this;
+    this.#chain = after && previous ? (previous.#chain ??= [previous]) : undefined;
+    this.#chain?.push(this);
+  }
+
+  /**
+   * The last attempt has no response. If it is a read that writes have followed, a repeat could see their
+   * effects. It then moves behind them, since they must end to tell their revisions, and returns true.
+   */
+  giveWay(): boolean {
+    if (!this.turn.isRead) return false;
+    // The attempt may still be running, so no write may follow its repeat.
+    this.mayBeFollowed = false;
+    const followers = this.#chain?.slice(this.#chain.indexOf(this) + 1) ?? [];
+    const writes = followers.filter((it) => !it.turn.isRead);
+    if (writes.length === 0) return false;
+    this.overtakenBy = writes;
+    let last: Place | undefined;
+    for (let it = this.next; it?.hasBegun; it = it.next) {
+      if (writes.includes(it)) last = it;
+    }
+    if (!last) return true;
+    this.remove();
+    this.#insertAfter(last);
+    this.#isFree = false;
+    return true;
+  }
+
   /** Lets the next call follow this attempt, if that comes after all earlier calls. */
   offer(attempt: SharedCall): void {
     if (!this.mayBeFollowed || (this.previous && attempt.depth === 1)) return;
@@ -153,13 +175,23 @@ export class Place {
     this.previous = this.next = undefined;
     next?.wake();
   }
+
+  #insertAfter(previous: Place | undefined): void {
+    this.previous = previous;
+    this.next = previous?.next;
+    if (previous) previous.next = this;
+    if (this.next) this.next.previous = this;
+    else this.#queue.last = this;
+    this.#queue.calls++;
+    this.#queue.bytes += this.turn.bytes;
+  }
 }
 
 export class KeyOrder {
   readonly #queues = new Map<string, Queue>();
 
   async run<Item, R>(turn: Turn<Item, R>, timeoutMs: number, signal: AbortSignal | undefined): Promise<R> {
-    const queue = this.#queues.get(turn.key) ?? { last: undefined, calls: 0, bytes: 0, lastNumber: 0, lastWrite: 0 };
+    const queue = this.#queues.get(turn.key) ?? { last: undefined, calls: 0, bytes: 0 };
     checkRoom(queue, turn.bytes);
     this.#queues.set(turn.key, queue);
     const deadline = performance.now() + timeoutMs;

@@ -11,7 +11,7 @@ import {
   spanToDelete,
 } from "./arguments.js";
 import type { CallOptions, Command, Connection, RepeatOptions } from "./connection.js";
-import { AtollError, hasCode, withOutcome } from "./errors.js";
+import { hasCode } from "./errors.js";
 import type { Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
 import { type Increment, kindOf, sendIncrements } from "./increments.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
@@ -20,6 +20,7 @@ import { Lease, type LeaseOptions } from "./lease.js";
 import { acquire, Election, guardOf, HeldLock, LOCK, type LockOptions } from "./lock.js";
 import { type Fields, Kv, type Method } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
+import { readInOrder } from "./ordered-read.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import { Stream } from "./stream.js";
 import { yieldIfDue } from "./waiting.js";
@@ -175,26 +176,10 @@ export class Keyspace {
     return this.#connection.inOrder(turn, options);
   }
 
-  /** Later writes can follow a read only if its repeat has the first result, as that of a transaction has. */
-  async #read(key: Buffer, limits: TurnLimits): Promise<KeyResult> {
-    const connection = this.#connection;
-    const { place } = limits;
-    const mayLead = place?.hasLaterWrite && (place.follows || !place.previous);
-    if (mayLead && connection.hasStream && !connection.isLeaderless.get(this.name)) {
-      const deadline = performance.now() + limits.timeoutMs;
-      try {
-        const request = { keyspace: this.name, then: [{ range: { start: key } }] };
-        const endsAt = (error: AtollError) => error.code === "disk_full" || error.cause === "byte_quota";
-        const { results } = await this.#command(Kv.txn, request, { ...limits, endsAt });
-        return { kv: results[0]?.range?.kvs[0] };
-      } catch (error) {
-        const timeoutMs = deadline - performance.now();
-        if (!(error instanceof AtollError) || error.happened !== "no" || timeoutMs <= 0) throw withOutcome(error, "no");
-        place.mayBeFollowed = false;
-        limits = { ...limits, timeoutMs };
-      }
-    }
-    return connection.read(Kv.get, { keyspace: this.name, key }, limits);
+  #read(key: Buffer, limits: TurnLimits): Promise<KeyResult> {
+    // A leaderless keyspace has no revisions at which the read could be repeated.
+    if (limits.place) limits.place.mayBeFollowed = this.#connection.isLeaderless.get(this.name) === false;
+    return readInOrder(this.#connection, { keyspace: this.name, key }, limits);
   }
 
   async #write<Q extends Command, R>(method: Method<Q, R>, request: Fields<Q>, limits: TurnLimits): Promise<R> {

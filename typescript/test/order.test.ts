@@ -5,7 +5,7 @@ import { setImmediate } from "node:timers/promises";
 import { AtollError, type Client, type Keyspace } from "atoll-client";
 
 import { SKIPPED } from "../dist/cjs/call-stream.js";
-import { Cluster, newName, next, until } from "./cluster.ts";
+import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 import { openStream, RoundTrips } from "./round-trips.ts";
 
@@ -231,6 +231,90 @@ test("calls that follow each other keep their results when their replies are los
     numbers.flatMap((it) => [it, it]),
   );
   assert.equal((await keys.entry("lost"))?.version, BigInt(COUNT));
+});
+
+/** A shard stores no reply of this size. */
+const LARGE = "x".repeat(2000);
+const BROKEN = AtollError.from({ code: "indeterminate", message: "broken", happened: "maybe", retry: "now" });
+
+/**
+ * Begins calls on "key" while a put of `LARGE` is in progress, so that they share the next message. When the node has
+ * answered one of them, `lose` takes the place of that response. No later put gets its response before `meanwhile` has ended.
+ */
+async function withoutResponses(
+  keys: Keyspace,
+  begin: () => Promise<unknown>[],
+  lose: () => Promise<never>,
+  meanwhile?: () => Promise<unknown>,
+) {
+  await keys.put("strict", "");
+  await openStream(() => keys.get("warm"));
+  using trips = new RoundTrips();
+  const earlier = keys.put("key", LARGE);
+  await setImmediate();
+  const calls = begin();
+  const firstAttempts = () => trips.attempts.filter((it) => !it.isRepeat).slice(1, 1 + calls.length);
+  trips.replace = (attempt) => (firstAttempts().includes(attempt) ? lose() : undefined);
+  const ended = earlier.then(meanwhile);
+  trips.intercept = ({ path }, request) => path.endsWith("Put") && !request.includes(LARGE) && ended;
+  const results = await Promise.all(calls.map((it) => it.catch((error) => error)));
+  await ended;
+  return { results, paths: trips.attempts.map((it) => it.path) };
+}
+
+for (const [fate, lose] of [
+  ["is lost", () => Promise.reject(BROKEN)],
+  ["never comes", () => new Promise<never>(() => undefined)],
+] as const) {
+  test(`a get between writes finds the value at its place if its response ${fate}, and has no command id`, async () => {
+    await using db = await cluster.connect();
+    await keepStream(db);
+    const keys = await db.createKeyspace(newName());
+    const get = () => keys.get("key").then(String);
+    const refused = () => keys.increment("key", 5, { max: 8 }).catch((error) => error.cause);
+    const steps: [() => Promise<unknown>, unknown][] = [
+      [get, LARGE],
+      [() => keys.delete("key"), true],
+      [get, "undefined"],
+      [() => keys.delete("key"), false],
+      [() => keys.increment("key", 5), 5n],
+      [get, "5"],
+      [refused, "out_of_bounds"],
+      [() => keys.put("key", "7").then(() => "put"), "put"],
+      [get, "7"],
+      [refused, "out_of_bounds"],
+      [get, "7"],
+    ];
+    const { results, paths } = await withoutResponses(keys, () => steps.map(([call]) => call()), lose);
+    assert.deepEqual(
+      results,
+      steps.map(([, expected]) => expected),
+    );
+    assert.ok(!paths.includes("/atoll.v1.Kv/Txn"));
+  });
+}
+
+test("a get without its response fails for the moment if the value at its place can't be read", async () => {
+  await using db = await cluster.connect();
+  await keepStream(db);
+  const keys = await db.createKeyspace(newName());
+  const ender = new AbortController();
+  const atoll = (line: string) => run(ATOLL, [...line.split(" "), "--keyspace", keys.name, "--endpoints", node]);
+  const hindrances: [RegExp, () => unknown, AbortSignal?][] = [
+    [/has left the history/, () => atoll("put other 1").then(() => atoll("compact"))],
+    [/revision of a later write on its key is unknown/, () => ender.abort(), ender.signal],
+  ];
+  for (const [message, hinder, signal] of hindrances) {
+    const calls = () => [keys.get("key"), keys.put("key", "new", { signal })];
+    const meanwhile = () => until(async () => (await atoll("get key")).stdout.startsWith("new")).then(hinder);
+    const { results } = await withoutResponses(keys, calls, () => Promise.reject(BROKEN), meanwhile);
+    assert.throws(
+      () => {
+        throw results[0];
+      },
+      { code: "unreachable", happened: "no", retry: "now", message },
+    );
+  }
 });
 
 test("a call that fails lets the calls that follow it go on", async () => {
