@@ -134,8 +134,12 @@ test("a node that stops answers the calls that have begun, and then ends their s
 });
 
 test("a write whose reply is lost with its stream is applied once, and reported as maybe after a refusal", async () => {
-  for (const keyspace of ["default", "nowhere"]) {
+  const cases = ["default", "nowhere"].flatMap((keyspace) =>
+    [false, true].map((endsAsStopping) => ({ keyspace, endsAsStopping })),
+  );
+  for (const { keyspace, endsAsStopping } of cases) {
     using proxy = await Proxy.start(node);
+    proxy.endsAsStopping = endsAsStopping;
     proxy.passesCalls = true;
     await using db = await cluster.connect({ endpoints: proxy.address });
     const key = newName();

@@ -17,6 +17,8 @@ export class Proxy implements Disposable {
   passesCalls = false;
   /** Decides for each response in a stream of calls whether it is lost. The stream then breaks. */
   dropsReplies: () => boolean = () => false;
+  /** Whether that stream ends with the error of a node that stops, as if grpc-js had dropped its last replies. */
+  endsAsStopping = false;
   /** The streaming methods for which it waits for the end of the requests, which never comes. */
   readonly buffered = new Set<string>();
   /** How often each method was called. */
@@ -60,8 +62,7 @@ export class Proxy implements Disposable {
     }
     if (this.buffered.has(method)) return;
     if (this.expires()) {
-      const failure = Failure.encode(Failure.create({ codeName: "session_expired", happened: Failure_Happened.MAYBE }));
-      const trailers = { "grpc-status": "9", "atoll-failure-bin": Buffer.from(failure.finish()).toString("base64") };
+      const trailers = trailersOf("9", { codeName: "session_expired", happened: Failure_Happened.MAYBE });
       caller.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
       return;
     }
@@ -83,7 +84,10 @@ export class Proxy implements Disposable {
           if (this.isFrozen || caller.closed) return;
           if (method !== "Calls/Open" || !this.dropsReplies()) return void caller.write(data);
           this.dropped++;
-          caller.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
+          if (!this.endsAsStopping) return caller.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
+          const stopping = { codeName: "shutting_down", happened: Failure_Happened.NO, retry: 1n };
+          node.removeAllListeners("data").removeAllListeners("trailers");
+          caller.on("wantTrailers", () => caller.sendTrailers(trailersOf("14", stopping))).end();
         });
         node.on("trailers", (trailers) => {
           caller.on("wantTrailers", () => caller.sendTrailers(trailers));
@@ -92,4 +96,9 @@ export class Proxy implements Disposable {
       }
     });
   }
+}
+
+function trailersOf(status: string, failure: Partial<Failure>): http2.OutgoingHttpHeaders {
+  const encoded = Failure.encode(Failure.create(failure)).finish();
+  return { "grpc-status": status, "atoll-failure-bin": Buffer.from(encoded).toString("base64") };
 }
