@@ -44,9 +44,17 @@ export interface TurnLimits {
   signal: AbortSignal | undefined;
   /** Without it, the call must be the first of its key. */
   place?: Place;
+  batch?: Batch;
 }
 
-interface Limits {
+export interface Batch {
+  /** The limits of each of its calls. */
+  limits: Limits[];
+  /** The batches of a key share it, until no call waits for that key. */
+  accepted: Queue["accepted"];
+}
+
+export interface Limits {
   deadline: number;
   timeoutMs: number;
   signal: AbortSignal | undefined;
@@ -57,6 +65,8 @@ interface Queue {
   last: Place | undefined;
   calls: number;
   bytes: number;
+  /** The largest value of a batch that the cluster has accepted. */
+  accepted: { valueBytes: number };
 }
 
 /** A call in the order of its key. */
@@ -191,7 +201,7 @@ export class KeyOrder {
   readonly #queues = new Map<string, Queue>();
 
   async run<Item, R>(turn: Turn<Item, R>, timeoutMs: number, signal: AbortSignal | undefined): Promise<R> {
-    const queue = this.#queues.get(turn.key) ?? { last: undefined, calls: 0, bytes: 0 };
+    const queue = this.#queues.get(turn.key) ?? { last: undefined, calls: 0, bytes: 0, accepted: { valueBytes: 0 } };
     checkRoom(queue, turn.bytes);
     this.#queues.set(turn.key, queue);
     const deadline = performance.now() + timeoutMs;
@@ -228,7 +238,8 @@ export class KeyOrder {
     const signal = all.every((it) => it.limits.signal === first.limits.signal) ? first.limits.signal : undefined;
     const timeoutMs = Math.max(1, Math.round(deadline - performance.now()));
     const items = all.map((it) => it.turn.item);
-    const results = first.turn.send(items, { timeoutMs, signal, place: first.turn.isRead ? first : undefined });
+    const batch = { limits: all.map((it) => it.limits), accepted: queue.accepted };
+    const results = first.turn.send(items, { timeoutMs, signal, place: first.turn.isRead ? first : undefined, batch });
     all.forEach((place, index) => (place.batched = { result: results[index] as Promise<unknown>, deadline, signal }));
     others.forEach((place) => place.wake());
     void Promise.allSettled(results).then(() => this.#remove(first, queue));

@@ -161,19 +161,33 @@ export class Keyspace {
   }
 
   #writeInOrder(item: KeyCall, key: Buffer, size: number, options: CallOptions | undefined): Promise<KeyResult> {
-    const sendOne = (call: KeyCall, limits: TurnLimits): Promise<KeyResult> => {
-      if (call.type === "get") return this.#read(call.key, limits);
-      return call.type === "put"
-        ? this.#write(Kv.put, call.request, limits)
-        : this.#write(Kv.delete, call.request, limits);
-    };
     const send = (all: KeyCall[], limits: TurnLimits) =>
-      all.length === 1 ? [sendOne(item, limits)] : sendLeaderless(all, limits, sendOne);
+      all.length === 1 ? [this.#send(item, limits)] : this.#sendLeaderless(all, limits);
     const isPlain = this.guards.length === 0 && !(item.type === "put" && item.request.lease);
     const takes = (kind: string) =>
       (kind === "write" || kind === "get") && this.#connection.isLeaderless.get(this.name) === true;
     const turn = { key: nameOf(this.name, key), item, bytes: size, kind: isPlain ? "write" : undefined, takes, send };
     return this.#connection.inOrder(turn, options);
+  }
+
+  #send(call: KeyCall, limits: TurnLimits): Promise<KeyResult> {
+    if (call.type === "get") return this.#read(call.key, limits);
+    return call.type === "put"
+      ? this.#write(Kv.put, call.request, limits)
+      : this.#write(Kv.delete, call.request, limits);
+  }
+
+  /** Once a write has shown that the keyspace is still leaderless, the others don't try a command id. */
+  #sendLeaderless(calls: KeyCall[], batchLimits: TurnLimits): Promise<KeyResult>[] {
+    const connection = this.#connection;
+    let isLeaderless = false;
+    return sendLeaderless(calls, batchLimits, async (call, limits) => {
+      if (isLeaderless && call.type === "put") return connection.write(Kv.put, call.request, limits);
+      if (isLeaderless && call.type === "delete") return connection.write(Kv.delete, call.request, limits);
+      const result = await this.#send(call, limits);
+      isLeaderless ||= call.type !== "get" && connection.isLeaderless.get(this.name) === true;
+      return result;
+    });
   }
 
   #read(key: Buffer, limits: TurnLimits): Promise<KeyResult> {

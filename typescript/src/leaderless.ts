@@ -1,12 +1,14 @@
 // Sends the puts, deletes and gets of one leaderless key that have waited for their turn.
 //
-// Such a keyspace has no watches and revisions, so only the last write of a batch is sent. What each
-// other call finds follows from the write before it.
+// Such a keyspace has no watches and revisions, so a write that a later one replaces need not be sent.
+// What each call finds follows from the write before it. But no call succeeds before the cluster has
+// accepted one that it would refuse for the same reasons. After a refusal, the calls are sent one by one.
 
 import { bytes } from "./arguments.js";
-import { AtollError, withOutcome } from "./errors.js";
+import type { RepeatOptions } from "./connection.js";
+import { AtollError, timedOut, withOutcome } from "./errors.js";
 import { type DeleteRequest, KeyValue, type PutRequest } from "./generated/atoll/v1/atoll.js";
-import type { TurnLimits } from "./key-order.js";
+import type { Batch, Limits, TurnLimits } from "./key-order.js";
 import type { Fields } from "./methods.js";
 import { ignore } from "./waiting.js";
 
@@ -23,34 +25,82 @@ export interface KeyResult {
   deleted?: bigint;
 }
 
+type SendOne = (call: KeyCall, limits: TurnLimits & Pick<RepeatOptions, "endsAt">) => Promise<KeyResult>;
+
 /** The first call is a write. */
-export function sendLeaderless(
-  calls: KeyCall[],
-  limits: TurnLimits,
-  sendOne: (call: KeyCall, limits: TurnLimits) => Promise<KeyResult>,
-): Promise<KeyResult>[] {
+export function sendLeaderless(calls: KeyCall[], limits: TurnLimits, sendOne: SendOne): Promise<KeyResult>[] {
+  const batch = limits.batch as Batch;
   const deadline = performance.now() + limits.timeoutMs;
-  const send = (call: KeyCall) => sendOne(call, { ...limits, timeoutMs: Math.max(1, deadline - performance.now()) });
-  const first = calls[0] as KeyCall;
-  // Only the cluster knows what a delete at the start finds.
-  const head = first.type === "delete" ? send(first) : undefined;
-  const last = calls.findLast((it) => it.type !== "get") as KeyCall;
-  const stored = head && last === first ? head : Promise.resolve(head).then(() => send(last));
-  let previous: Promise<unknown> = stored.catch(ignore);
-  let found: KeyCall | undefined;
-  return calls.map((call) => {
-    const before = found;
-    if (call.type !== "get") found = call;
-    if (head && call === first) return head;
-    const sendAlone = (error: unknown) => {
-      // The refusal may concern another call.
-      if (error instanceof AtollError && error.retry === "never" && error.happened === "no") return send(call);
-      throw call.type === "get" ? withOutcome(error, "no") : error;
+  // A put must not wait for room here, since it may hold back a delete for longer than its own timeout.
+  const endsAt = (error: AtollError) => error.code === "disk_full";
+  const send = (call: KeyCall) =>
+    sendOne(call, { signal: limits.signal, timeoutMs: Math.max(1, deadline - performance.now()), endsAt });
+  const responses = new Map<KeyCall, Promise<KeyResult>>();
+  let sent: Promise<unknown> = Promise.resolve();
+  for (const write of writesToSend(calls, batch.accepted.valueBytes)) {
+    const response = sent.then(() => send(write));
+    response.catch(ignore);
+    responses.set(write, response);
+    sent = response;
+  }
+  // A user may be allowed to write the key, but not to read it.
+  const firstGet = calls.find((it) => it.type === "get");
+  const mayRead = firstGet && send(firstGet);
+  mayRead?.catch(ignore);
+
+  const awaited = [...responses.keys()];
+  let previous: Promise<unknown> = Promise.resolve();
+  let lastWrite: KeyCall | undefined;
+  return calls.map((call, index) => {
+    // A call waits for the next write that is sent, or else for the last one.
+    const response = responses.get(awaited[0] as KeyCall) as Promise<KeyResult>;
+    if (call === awaited[0] && awaited.length > 1) awaited.shift();
+    const before = lastWrite;
+    if (call.type !== "get") lastWrite = call;
+    const onSuccess = async (own: KeyResult) => {
+      if (call.type === "get") await mayRead;
+      batch.accepted.valueBytes = Math.max(batch.accepted.valueBytes, valueBytesOf(call));
+      // Only the cluster knows what a delete at the start finds.
+      return call.type === "delete" && index === 0 ? own : resultOf(call, before);
     };
-    const result = previous.then(() => stored).then(() => resultOf(call, before), sendAlone);
+    const onFailure = (error: unknown) => {
+      // The refusal may concern another call.
+      const isRefusal =
+        error instanceof AtollError && error.happened === "no" && (error.retry === "never" || endsAt(error));
+      if (!isRefusal) throw call.type === "get" ? withOutcome(error, "no") : error;
+      return sendAlone(call, batch.limits[index] as Limits, sendOne);
+    };
+    const result = previous.then(() => response).then(onSuccess, onFailure);
     previous = result.catch(ignore);
     return result;
   });
+}
+
+/** Selects the writes that decide the effects and the refusals of all, in their order. */
+function writesToSend(calls: KeyCall[], acceptedBytes: number): KeyCall[] {
+  const writes = calls.filter((it) => it.type !== "get");
+  // The first delete is always sent, because it also removes the key's counter and set.
+  const afterDelete = writes.findIndex((it) => it.type === "delete") + 1;
+  const parts = [writes.slice(0, afterDelete), writes.slice(afterDelete)];
+  const selected = new Set(parts.flatMap((part) => [decisivePut(part, acceptedBytes), part.at(-1)]));
+  return writes.filter((it) => selected.has(it));
+}
+
+/** Returns the last put whose success shows that all are accepted. Any does that for a quota, but not for a size. */
+function decisivePut(writes: KeyCall[], acceptedBytes: number): KeyCall | undefined {
+  const puts = writes.filter((it) => it.type === "put");
+  const largest = Math.max(...puts.map(valueBytesOf));
+  return puts.findLast((it) => largest <= acceptedBytes || valueBytesOf(it) === largest);
+}
+
+function valueBytesOf(call: KeyCall): number {
+  return call.type === "put" ? call.request.value.length : 0;
+}
+
+function sendAlone(call: KeyCall, { deadline, timeoutMs, signal }: Limits, sendOne: SendOne): Promise<KeyResult> {
+  const leftMs = deadline - performance.now();
+  if (leftMs <= 0) throw timedOut(`the call has waited ${timeoutMs} ms for earlier calls on its key`);
+  return sendOne(call, { timeoutMs: leftMs, signal });
 }
 
 function resultOf({ type }: KeyCall, before: KeyCall | undefined): KeyResult {

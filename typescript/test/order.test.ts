@@ -4,7 +4,8 @@ import { setImmediate } from "node:timers/promises";
 
 import { AtollError, type Client, type Keyspace } from "atoll-client";
 
-import { SKIPPED } from "../dist/cjs/call-stream.js";
+import { type Attempt, SKIPPED } from "../dist/cjs/call-stream.js";
+import { Endpoint } from "../dist/cjs/endpoint.js";
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 import { openStream, RoundTrips } from "./round-trips.ts";
@@ -155,6 +156,88 @@ test("steady calls on a leaderless key go together, and each has the result that
   const calls = [keys.put("k", "1"), keys.put("k", "2"), keys.get("k").then(String), keys.put("k", "refused")];
   const outcomes = calls.map((it) => it.catch((error) => error.code));
   assert.deepEqual(await Promise.all(outcomes), [0n, 0n, "2", "invalid_argument"]);
+});
+
+test("a leaderless delete between puts removes the counter and the set of its key", async () => {
+  const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
+  const atoll = (line: string) => run(ATOLL, [...line.split(" "), "--keyspace", keys.name, "--endpoints", node]);
+  await atoll("counter add cart 5");
+  await atoll("set insert cart private");
+  const calls = [keys.put("cart", "1"), keys.put("cart", "2"), keys.delete("cart"), keys.put("cart", "3")];
+  assert.deepEqual(await Promise.all(calls), [0n, 0n, true, 0n]);
+  assert.equal(String(await keys.get("cart")), "3");
+  assert.doesNotMatch((await atoll("counter list")).stdout + (await atoll("set list")).stdout, /cart/);
+});
+
+test("no waiting delete of a leaderless key succeeds unless a delete has reached the cluster", async () => {
+  const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
+  using trips = new RoundTrips();
+  const failure = AtollError.from({ code: "internal", message: "no delete succeeds", happened: "maybe" });
+  trips.intercept = ({ path }) => path.endsWith("Delete") && Promise.reject(failure);
+  const put = (value: string) => keys.put("key", value).catch(() => undefined);
+  const failingDelete = () => assert.rejects(keys.delete("key"), { code: "internal" });
+  await Promise.all([put("1"), put("2"), failingDelete(), put("the largest"), failingDelete(), put("3")]);
+});
+
+test("waiting calls on a leaderless key get the refusals that they would get one by one", async (context) => {
+  const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
+  // These are the refusals of `value_bytes_max`, and of a user who may only write.
+  const refusals: [string, (path: string, request: Buffer) => boolean][] = [
+    ["nothing", () => false],
+    ["too_large", (_, request) => request.includes("a large value")],
+    ["permission_denied", (path) => path.endsWith("Get")],
+  ];
+  const steps = [
+    (key: string, place: number) => keys.put(key, String(place)),
+    (key: string) => keys.put(key, "a large value"),
+    (key: string) => keys.get(key).then(String),
+    (key: string) => keys.delete(key),
+  ];
+  const { call } = Endpoint.prototype;
+  for (const [code, refuses] of refusals) {
+    const refusing = context.mock.method(
+      Endpoint.prototype,
+      "call",
+      function (this: Endpoint, attempt: Attempt, request: Buffer) {
+        const isRefused = refuses(attempt.path, request);
+        return isRefused
+          ? Promise.reject(AtollError.from({ code, message: "refused" }))
+          : call.call(this, attempt, request);
+      },
+    );
+    // Each number stands for a put, and for a series of four steps that wait for it.
+    const series = Array.from({ length: 4 ** 4 }, (_, number) => `0${number.toString(4).padStart(4, "0")}`);
+    const begin = (key: string, digit: string, place: number) =>
+      steps[Number(digit)]?.(key, place).catch((error) => error.code);
+    const outcomes = series.map(async (digits) => {
+      const alone = [];
+      for (const [place, digit] of [...digits].entries())
+        alone.push(await begin(`alone/${code}/${digits}`, digit, place));
+      const together = await Promise.all(
+        [...digits].map((digit, place) => begin(`together/${code}/${digits}`, digit, place)),
+      );
+      assert.deepEqual(together, alone, `the steps ${digits} gave ${together}, and one by one ${alone}`);
+    });
+    await Promise.all(outcomes);
+    refusing.mock.restore();
+    const stored = async (prefix: string) => {
+      const entries = await Array.fromAsync(keys.scan({ prefix }));
+      return entries.map((it) => `${it.key.subarray(prefix.length)} ${it.value}`).sort();
+    };
+    assert.deepEqual(await stored(`together/${code}/`), await stored(`alone/${code}/`));
+  }
+});
+
+test("a full leaderless keyspace refuses each waiting put, and takes the delete behind them", async () => {
+  const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
+  await keys.put("filler", LARGE);
+  await run(ATOLL, ["keyspace", "quota", keys.name, "--bytes=1", "--endpoints", node]);
+  const put = () => keys.put("probe", "", { timeoutMs: 500 }).catch((error) => error.code);
+  await until(async () => (await put()) === "disk_full");
+  const puts = ["1", "2", "3"].map((it) => keys.put("key", it, { timeoutMs: 500 }));
+  const refusals = puts.map((it) => assert.rejects(it, AtollError));
+  assert.equal(await keys.delete("key"), false);
+  await Promise.all(refusals);
 });
 
 test("a call that follows others is not slow while they get their replies", async () => {
