@@ -232,7 +232,9 @@ async fn conflicts_and_a_cut_off_primary_are_shown_as_such() {
     lines.sort_unstable();
     assert_eq!(lines, ["2 concurrent values:", "apple", "pear"]);
 
-    dev.run("keyspace create orders --protocol primary-backup --replicas 2 --shards 1");
+    dev.run(
+        "keyspace create orders --protocol primary-backup --replicas 2 --min-in-sync 1 --shards 1",
+    );
     dev.run("put -k orders 17 paid --timeout 60s");
     let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
     let primary = crate::harness::leader(&client, shard).await;
