@@ -120,7 +120,9 @@ impl calls_server::Calls for Calls {
             tokio::try_join!(biased; caller.serve(requests), send_replies(queued, &out))?;
             if *stop.borrow() {
                 let text = "this node is stopping, retry on another one";
-                return Err(refusal(Code::ShuttingDown, text.to_owned()));
+                // grpc-js drops unread replies at an error, so their calls look unanswered.
+                let failure = Failure::new(Code::ShuttingDown, text).with_happened(Happened::Maybe);
+                return Err(to_status(&failure));
             }
             Ok(())
         }))
