@@ -301,7 +301,7 @@ fn judge(shard: ShardId, results: Vec<Option<Result<Reply, Failure>>>) -> Vec<Fa
             }
             Some(Err(failure)) => {
                 if failure.happened != Happened::No {
-                    read = Some(Err(failure.clone().with_happened(Happened::No)));
+                    read = Some(Err(failure_of_earlier_read(&failure)));
                 }
                 Some(Err(failure))
             }
@@ -309,6 +309,17 @@ fn judge(shard: ShardId, results: Vec<Option<Result<Reply, Failure>>>) -> Vec<Fa
     }
     fates.reverse();
     fates
+}
+
+/// A read fails if the write after it has no known revision, because it would read just before that.
+fn failure_of_earlier_read(of_write: &Failure) -> Failure {
+    if of_write.code != Code::ReplyForgotten {
+        return of_write.clone().with_happened(Happened::No);
+    }
+    // The write must not be repeated, but the read may be.
+    let text = "the response to the next write of the key was lost, so the read has no revision";
+    Failure { retry: Retry::Now, ..Failure::new(Code::Unreachable, text) }
+        .with_happened(Happened::No)
 }
 
 /// Whether a call that is alone would go on after this refusal.
@@ -405,4 +416,21 @@ fn fate(call: &Offer, response: Response) -> Fate {
         ResponseBody::Command(reply) => Ok(Sent::Applied(Applied { shard, reply })),
         other => Err(unexpected("a command", &other)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_before_a_forgotten_reply_may_be_repeated() {
+        let forgotten = Failure::new(Code::ReplyForgotten, "lost").with_happened(Happened::Yes);
+        let fates = judge(ShardId(2), vec![None, Some(Err(forgotten.clone()))]);
+        let [Some(Err(read)), Some(Err(write))] = &fates[..] else { panic!("both must fail") };
+        assert_eq!(
+            (read.code, read.happened, read.retry),
+            (Code::Unreachable, Happened::No, Retry::Now)
+        );
+        assert_eq!(*write, forgotten);
+    }
 }
