@@ -39,7 +39,7 @@ pub struct Settings {
     pub protocol: Option<Protocol>,
     /// The number of replicas.
     pub replicas: Option<u32>,
-    /// The minimum of in-sync replicas. With primary-backup it is always set.
+    /// The minimum of in-sync replicas. With primary-backup it is always set, as `replicas` is.
     pub min_in_sync: Option<u32>,
     /// Whether reads use a leader lease.
     pub lease_reads: Option<bool>,
@@ -86,9 +86,10 @@ impl Settings {
             Some(ReplicaGoal::AtLeast(count)) => count != BUILT_IN_REPLICAS,
             Some(ReplicaGoal::BuiltIn(_)) | None => false,
         };
-        // A primary-backup keyspace of two replicas has no goal that would show the choice.
-        let is_pair = protocol == Protocol::PrimaryBackup && kept == 2;
-        let has_chosen_replicas = is_goal_chosen || kept as usize > BUILT_IN_REPLICAS || is_pair;
+        // The minimum of in-sync replicas depends on their number, so both go with primary-backup.
+        let has_chosen_replicas = is_goal_chosen
+            || kept as usize > BUILT_IN_REPLICAS
+            || protocol == Protocol::PrimaryBackup;
         let in_sync = catalog.shards_in(id, b"", None).filter_map(|it| catalog.in_sync(it.shard));
         let splits = keyspaces.get(id.0.into()).copied();
         Self {

@@ -63,7 +63,7 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     let spec = |name: &str, protocol| KeyspaceSpec { protocol, ..KeyspaceSpec::new(name) };
     client.create_keyspace(&spec("orders", Protocol::PrimaryBackup)).await.unwrap();
     let orders = Settings::of(&client.newest_catalog().await.unwrap(), "orders");
-    assert_eq!((orders.replicas, orders.min_in_sync), (None, Some(2)));
+    assert_eq!((orders.replicas, orders.min_in_sync), (Some(3), Some(2)));
 
     let carts = KeyspaceSpec { shards: Some(1), ..spec("carts", Protocol::Leaderless) };
     client.create_keyspace(&carts).await.unwrap();
@@ -77,4 +77,16 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     client.replace_keyspace("next", "default").await.unwrap();
     let replaced = client.describe_keyspace("default").await.unwrap();
     assert_eq!(replaced.keyspace.id, strict.keyspace.id);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn primary_backup_keyspace_on_two_nodes_gets_a_replacement() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    cluster.join_node(&client).await;
+    let spec = KeyspaceSpec { protocol: Protocol::PrimaryBackup, ..KeyspaceSpec::new("orders") };
+    client.create_keyspace(&spec).await.unwrap();
+    let next = client.create_replacement(&KeyspaceSpec::new("next"), "orders").await.unwrap();
+    assert_eq!((next.keyspace.replicas, next.shards[0].members.len()), (3, 2));
+    assert_eq!(client.in_sync(next.shards[0].shard).unwrap().min_in_sync, 2);
 }
