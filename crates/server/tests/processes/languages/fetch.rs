@@ -126,8 +126,10 @@ async fn shortest_wait_finds_a_waiting_message() {
     (worker.request["wait_ms"], worker.request["report_later"]) = (json!(1), json!(true));
     worker.fetch(&cluster, 0).await;
     // The shard needs longer than the wait to return such a message.
-    let message = json!({ "body": "x".repeat(200_000) });
-    call(&cluster, "streams/publish", &json!({ "stream": "jobs", "messages": vec![message; 10] }));
+    let publish = json!({ "stream": "jobs", "messages": [{ "body": "x".repeat(200_000) }] });
+    for _ in 0..10 {
+        call(&cluster, "streams/publish", &publish);
+    }
     for number in 0..10 {
         let response = worker.fetch(&cluster, 0).await;
         assert!(response["deliveries"][0].is_object(), "message {number}: {response}");
