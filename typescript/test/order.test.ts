@@ -13,6 +13,8 @@ import { openStream, RoundTrips } from "./round-trips.ts";
 const { cluster, db: direct } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;
 const COUNT = 60;
+/** A case that a slow attempt has disturbed runs again, up to this number of times. */
+const ROUNDS_MAX = 20;
 const numbers = Array.from({ length: COUNT }, (_, index) => index + 1);
 
 /** Begins a call every 25 ms by the client's clock, while the first has no response. Returns the round trips. */
@@ -323,26 +325,37 @@ const BROKEN = AtollError.from({ code: "indeterminate", message: "broken", happe
 /**
  * Begins calls on "key" while a put of `LARGE` is in progress, so that they share the next message. When the node has
  * answered one of them, `lose` takes the place of that response. No later put gets its response before `meanwhile` has ended.
+ * A slow put makes the client leave its stream. The calls then share no message, and the case runs again.
  */
 async function withoutResponses(
   keys: Keyspace,
   begin: () => Promise<unknown>[],
-  lose: () => Promise<never>,
+  lose: (attempt: Attempt, response: Promise<Buffer>) => Promise<Buffer>,
   meanwhile?: () => Promise<unknown>,
 ) {
-  await keys.put("strict", "");
-  await openStream(() => keys.get("warm"));
-  using trips = new RoundTrips();
-  const earlier = keys.put("key", LARGE);
-  await setImmediate();
-  const calls = begin();
-  const firstAttempts = () => trips.attempts.filter((it) => !it.isRepeat).slice(1, 1 + calls.length);
-  trips.replace = (attempt) => (firstAttempts().includes(attempt) ? lose() : undefined);
-  const ended = earlier.then(meanwhile);
-  trips.intercept = ({ path }, request) => path.endsWith("Put") && !request.includes(LARGE) && ended;
-  const results = await Promise.all(calls.map((it) => it.catch((error) => error)));
-  await ended;
-  return { results, paths: trips.attempts.map((it) => it.path) };
+  for (let round = 0; round < ROUNDS_MAX; round++) {
+    await keys.put("strict", "");
+    await openStream(() => keys.get("warm"));
+    using trips = new RoundTrips();
+    const earlier = keys.put("key", LARGE);
+    await setImmediate();
+    const calls = begin();
+    const firstAttempts = () =>
+      trips.attempts.filter((it) => it.path.startsWith("/atoll.v1.Kv/") && !it.isRepeat).slice(1, 1 + calls.length);
+    const isChained = () =>
+      firstAttempts()
+        .slice(1)
+        .filter((it) => it.after).length ===
+      calls.length - 1;
+    trips.replace = (attempt, response) =>
+      isChained() && firstAttempts().includes(attempt) ? lose(attempt, response) : undefined;
+    const ended = earlier.then(() => setImmediate()).then(() => isChained() && meanwhile?.());
+    trips.intercept = ({ path }, request) => path.endsWith("Put") && !request.includes(LARGE) && ended;
+    const results = await Promise.all(calls.map((it) => it.catch((error) => error)));
+    await ended;
+    if (isChained()) return { results, paths: trips.attempts.map((it) => it.path) };
+  }
+  return assert.fail(`the calls have shared no message in ${ROUNDS_MAX} rounds`);
 }
 
 for (const [fate, lose] of [

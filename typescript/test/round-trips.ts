@@ -15,7 +15,7 @@ export class RoundTrips implements Disposable {
   /** Runs when an attempt has begun. It can delay its response, or replace that with an error. */
   intercept: ((attempt: Attempt, request: Buffer) => unknown) | undefined;
   /** Runs when the node has answered an attempt. What it returns takes the place of the response. */
-  replace: ((attempt: Attempt) => Promise<Buffer> | undefined) | undefined;
+  replace: ((attempt: Attempt, response: Promise<Buffer>) => Promise<Buffer> | undefined) | undefined;
   readonly #mock;
 
   constructor() {
@@ -27,7 +27,7 @@ export class RoundTrips implements Disposable {
       if (this.intercept) await this.intercept(attempt, request);
       await settled;
       this.count = Math.max(this.count, round);
-      return this.replace?.(attempt) ?? response;
+      return this.replace?.(attempt, response) ?? response;
     };
     this.#mock = mock.method(Endpoint.prototype, "call", function (this: Endpoint, attempt: Attempt, request: Buffer) {
       return observe(attempt, request, call.call(this, attempt, request));
