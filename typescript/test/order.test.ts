@@ -197,10 +197,12 @@ test("waiting calls on a leaderless key get the refusals that they would get one
   ];
   const { call } = Endpoint.prototype;
   for (const [code, refuses] of refusals) {
+    const repeats: Buffer[] = [];
     const refusing = context.mock.method(
       Endpoint.prototype,
       "call",
       function (this: Endpoint, attempt: Attempt, request: Buffer) {
+        if (attempt.isRepeat) repeats.push(request);
         const isRefused = refuses(attempt.path, request);
         return isRefused
           ? Promise.reject(AtollError.from({ code, message: "refused" }))
@@ -211,19 +213,26 @@ test("waiting calls on a leaderless key get the refusals that they would get one
     const series = Array.from({ length: 4 ** 4 }, (_, number) => `0${number.toString(4).padStart(4, "0")}`);
     const begin = (key: string, digit: string, place: number) =>
       steps[Number(digit)]?.(key, place).catch((error) => error.code);
-    const outcomes = series.map(async (digits) => {
-      const alone = [];
-      for (const [place, digit] of [...digits].entries())
-        alone.push(await begin(`alone/${code}/${digits}`, digit, place));
-      const together = await Promise.all(
-        [...digits].map((digit, place) => begin(`together/${code}/${digits}`, digit, place)),
-      );
-      assert.deepEqual(together, alone, `the steps ${digits} gave ${together}, and one by one ${alone}`);
-    });
-    await Promise.all(outcomes);
+    // A leaderless delete has no id, so its repeat may have another result. Such a series runs again on new keys.
+    const disturbed = new Set<string>();
+    const compare = async (digits: string) => {
+      for (let round = 0; round < ROUNDS_MAX; round++) {
+        const name = `${code}/${digits}/${round}/`;
+        const alone = [];
+        for (const [place, digit] of [...digits].entries()) alone.push(await begin(`alone/${name}`, digit, place));
+        const together = await Promise.all([...digits].map((digit, place) => begin(`together/${name}`, digit, place)));
+        if (!repeats.some((it) => it.includes(name))) {
+          assert.deepEqual(together, alone, `the steps ${digits} gave ${together}, and one by one ${alone}`);
+          return;
+        }
+        disturbed.add(`alone/${name}`).add(`together/${name}`);
+      }
+      assert.fail(`the steps ${digits} had a repeat in each of ${ROUNDS_MAX} rounds`);
+    };
+    for (let at = 0; at < series.length; at += 16) await Promise.all(series.slice(at, at + 16).map(compare));
     refusing.mock.restore();
     const stored = async (prefix: string) => {
-      const entries = await Array.fromAsync(keys.scan({ prefix }));
+      const entries = (await Array.fromAsync(keys.scan({ prefix }))).filter((it) => !disturbed.has(String(it.key)));
       return entries.map((it) => `${it.key.subarray(prefix.length)} ${it.value}`).sort();
     };
     assert.deepEqual(await stored(`together/${code}/`), await stored(`alone/${code}/`));
