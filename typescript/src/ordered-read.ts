@@ -48,6 +48,8 @@ async function revisionBefore(writes: Place[]): Promise<bigint | undefined> {
 /** Only the shard refuses an increment for its sum, and it would have known the id of an applied one. */
 function hasHadNoEffect(error: unknown): boolean {
   if (!(error instanceof AtollError)) return false;
+  // After this refusal, the write is sent again without a command id.
+  if (error.cause === "leaderless") return false;
   return error.happened === "no" || error.cause === "out_of_bounds" || error.cause === "overflow";
 }
 

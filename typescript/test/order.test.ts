@@ -422,6 +422,16 @@ test("a get without its response fails for the moment if the value at its place 
   }
 });
 
+test("a get without its response does not see a later put that is sent again as a leaderless one", async () => {
+  await using db = await cluster.connect();
+  await keepStream(db);
+  const keys = await db.createKeyspace(newName());
+  const refusal = AtollError.from({ code: "unsupported", cause: "leaderless", message: "no command ids" });
+  const lose = ({ path }: Attempt) => Promise.reject(path.endsWith("Put") ? refusal : BROKEN);
+  const { results } = await withoutResponses(keys, () => [keys.get("key"), keys.put("key", "new")], lose);
+  assert.match(String(results[0]), /revision of a later write on its key is unknown/);
+});
+
 test("a call that fails lets the calls that follow it go on", async () => {
   await using db = await cluster.connect();
   await keepStream(db);
