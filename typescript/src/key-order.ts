@@ -149,6 +149,8 @@ export class Place {
     if (!this.turn.isRead) return false;
     // The attempt may still be running, so no write may follow its repeat.
     this.mayBeFollowed = false;
+    // Nor may a write follow the attempt if that is still unsent, since the repeat runs beside it.
+    this.#attempt = undefined;
     const followers = this.#chain?.slice(this.#chain.indexOf(this) + 1) ?? [];
     const writes = followers.filter((it) => !it.turn.isRead);
     if (writes.length === 0) return false;

@@ -4,8 +4,9 @@ import { setImmediate } from "node:timers/promises";
 
 import { AtollError, type Client, type Keyspace } from "atoll-client";
 
-import { type Attempt, SKIPPED } from "../dist/cjs/call-stream.js";
+import { type Attempt, type SharedCall, SKIPPED } from "../dist/cjs/call-stream.js";
 import { Endpoint } from "../dist/cjs/endpoint.js";
+import { Place } from "../dist/cjs/key-order.js";
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 import { openStream, RoundTrips } from "./round-trips.ts";
@@ -430,6 +431,19 @@ test("a get without its response does not see a later put that is sent again as 
   const lose = ({ path }: Attempt) => Promise.reject(path.endsWith("Put") ? refusal : BROKEN);
   const { results } = await withoutResponses(keys, () => [keys.get("key"), keys.put("key", "new")], lose);
   assert.match(String(results[0]), /revision of a later write on its key is unknown/);
+});
+
+test("no write follows the unsent attempt of a get that is being repeated", () => {
+  const queue = { last: undefined, calls: 0, bytes: 0, accepted: { valueBytes: 0 } };
+  const turn = { key: "key", item: undefined, bytes: 0, send: () => [] };
+  const limits = { deadline: Infinity, timeoutMs: Infinity, signal: undefined };
+  const unsent = { depth: 1, stream: { accepts: () => true } } as unknown as SharedCall;
+  const get = new Place(queue, { ...turn, isRead: true }, limits);
+  get.offer(unsent);
+  const put = new Place(queue, turn, limits);
+  assert.equal(put.attemptToFollow(0), unsent);
+  assert.equal(get.giveWay(), false);
+  assert.equal(put.attemptToFollow(0), undefined);
 });
 
 test("a call that fails lets the calls that follow it go on", async () => {
