@@ -50,6 +50,8 @@ export interface RepeatOptions extends CallOptions {
   isBeside?: boolean;
   /** The call's place in the order of its key. */
   place?: Place;
+  /** Takes the place of the repeats of a read that has given way to later writes. It returns the read's response. */
+  readEarlier?: (signal: AbortSignal | undefined) => Promise<unknown>;
   /** Selects temporary errors after which the call is not repeated. */
   endsAt?: (error: AtollError) => boolean;
 }
@@ -225,6 +227,7 @@ export class Connection {
 
   async #repeat<Q, R>(method: Method<Q, R>, request: Fields<Q>, deadline: number, options: RepeatOptions): Promise<R> {
     const { signal, place } = options;
+    const readEarlier = options.readEarlier as ((signal: AbortSignal | undefined) => Promise<R>) | undefined;
     const encoded = method.encode(request);
     const firstMs = Math.min(ATTEMPT_MS, this.timeoutOf(options) / 3);
     let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
@@ -269,7 +272,7 @@ export class Connection {
         }
         // An expired id leaves only the earlier attempts in doubt.
         if (error.happened !== "no" && error.code !== "session_expired") happened = "maybe";
-        if (happened === "maybe" && place?.giveWay()) throw error;
+        if (happened === "maybe" && readEarlier && place?.giveWay()) return readEarlier(signal);
         if (!options.attemptMs && performance.now() - sentAt > timeoutMs / 2) {
           attemptMs = Math.min(2 * attemptMs, ATTEMPT_MS_MAX);
         }
@@ -279,7 +282,7 @@ export class Connection {
       }
       route.endpoint.silentAt = performance.now();
       this.#leave(route);
-      if (place?.giveWay()) throw timedOut(`the call has got no response within ${attemptMs} ms`);
+      if (readEarlier && place?.giveWay()) return race({ attempt, answer, happened }, readEarlier);
       const repeat = (signal: AbortSignal) =>
         this.#repeat(method, request, deadline, { ...options, signal, isBeside: true });
       return race({ attempt, answer, happened }, repeat);

@@ -8,7 +8,7 @@
 // - In a stream of calls, a call follows the one before it in the same message, and the node keeps
 //   their order.
 // - Reads don't wait for reads.
-// - A read that has lost its response lets the writes that have followed it end first.
+// - A read that has lost its response moves behind the writes that have followed it.
 
 import type { SharedCall } from "./call-stream.js";
 import { AtollError, timedOut } from "./errors.js";

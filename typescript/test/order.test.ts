@@ -446,6 +446,30 @@ test("no write follows the unsent attempt of a get that is being repeated", () =
   assert.equal(put.attemptToFollow(0), undefined);
 });
 
+test("a get takes its late response while a later put has not ended", async (context) => {
+  await using db = await cluster.connect();
+  await keepStream(db);
+  const keys = await db.createKeyspace(newName());
+  const giveWay = context.mock.method(Place.prototype, "giveWay");
+  const late = (_: Attempt, response: Promise<Buffer>) =>
+    until(() => giveWay.mock.calls.some((it) => it.result)).then(() => response);
+  let get: Promise<unknown>;
+  const calls = () => [(get = keys.get("key").then(String)), keys.put("key", "new")];
+  const { results } = await withoutResponses(keys, calls, late, () => Promise.allSettled([get]));
+  assert.equal(results[0], LARGE);
+});
+
+test("a get without its response waits only for the first later write that takes effect", async () => {
+  await using db = await cluster.connect();
+  await keepStream(db);
+  const keys = await db.createKeyspace(newName());
+  let get: Promise<unknown>;
+  const calls = () => [(get = keys.get("key").then(String)), keys.delete("key"), keys.put("key", "new")];
+  const lose = () => Promise.reject(BROKEN);
+  const { results } = await withoutResponses(keys, calls, lose, () => Promise.allSettled([get]));
+  assert.deepEqual(results.slice(0, 2), [LARGE, true]);
+});
+
 test("a call that fails lets the calls that follow it go on", async () => {
   await using db = await cluster.connect();
   await keepStream(db);
