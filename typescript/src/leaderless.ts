@@ -2,7 +2,8 @@
 //
 // Such a keyspace has no watches and revisions, so a write that a later one replaces need not be sent.
 // What each call finds follows from the write before it. But no call succeeds before the cluster has
-// accepted one that it would refuse for the same reasons. After a refusal, the calls are sent one by one.
+// accepted one that needs the same permission, quota and size. The TTL of a put that is not sent is not
+// checked, and another node may have accepted the size. After a refusal, the calls are sent one by one.
 
 import { bytes } from "./arguments.js";
 import type { RepeatOptions } from "./connection.js";
