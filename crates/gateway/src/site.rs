@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use atoll_runtime::driver::NodeContext;
-use prometheus_client::encoding::prometheus_text;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::registry::Registry;
 
@@ -30,14 +29,6 @@ impl Site {
         self.ctx.raft_counts.gather(&self.ctx.lanes).await;
         self.registries.iter().try_for_each(|it| encode_registry(&mut text, it))?;
         encode_eof(&mut text)?;
-        Ok(text)
-    }
-
-    /// Returns all metrics in the older text format of Prometheus.
-    pub async fn prometheus_metrics(&self) -> Result<String, std::fmt::Error> {
-        let mut text = String::new();
-        self.ctx.raft_counts.gather(&self.ctx.lanes).await;
-        self.registries.iter().try_for_each(|it| prometheus_text::encode(&mut text, it))?;
         Ok(text)
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Connections beyond `http_connections_max` are closed immediately. Slow and idle ones time out.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ use hyper::body::Body as _;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use prometheus_client::encoding::prometheus_text;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -121,18 +121,35 @@ async fn ready(State(site): State<Arc<Site>>) -> Response {
 
 /// OpenMetrics, or the text format of Prometheus for scrapers that accept only that.
 async fn metrics(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
-    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    let is_prometheus_only =
-        accepted.is_some_and(|list| list.contains("text/plain") && !list.contains("openmetrics"));
-    let (kind, text) = if is_prometheus_only {
-        (prometheus_text::CONTENT_TYPE, site.prometheus_metrics().await)
-    } else {
-        ("application/openmetrics-text; version=1.0.0; charset=utf-8", site.metrics().await)
+    let text = match site.metrics().await {
+        Ok(text) => text,
+        Err(error) => {
+            return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
+        }
     };
-    match text {
-        Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    if accepted.is_some_and(|list| list.contains("text/plain") && !list.contains("openmetrics")) {
+        let kind = "text/plain; version=0.0.4; charset=utf-8";
+        return ([(header::CONTENT_TYPE, kind)], prometheus_text(&text)).into_response();
     }
+    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, kind)], text).into_response()
+}
+
+/// Converts OpenMetrics to the older format, where a counter's metadata has the suffix `_total`.
+/// The library's encoder for that format spells the bounds of buckets differently, which would rename
+/// their series.
+fn prometheus_text(open_metrics: &str) -> String {
+    let counter = |line| str::strip_circumfix(line, "# TYPE ", " counter");
+    let counters: BTreeSet<&str> = open_metrics.lines().filter_map(counter).collect();
+    let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        ["#", "EOF" | "UNIT", ..] => String::new(),
+        ["#", kind, name, rest] if counters.contains(name) => {
+            format!("# {kind} {name}_total {rest}\n")
+        }
+        _ => format!("{line}\n"),
+    };
+    open_metrics.lines().map(convert).collect()
 }
 
 async fn version() -> Json<serde_json::Value> {

@@ -17,6 +17,7 @@ async fn client_port_serves_etcds_routes() {
         ("GET /v3/kv/range", "*/*", 405, "allow: POST"),
         ("GET /metrics", "application/openmetrics-text,text/plain", 200, "# EOF"),
         ("GET /metrics", "text/plain", 200, "# TYPE atoll_requests_total counter"),
+        ("GET /metrics", "text/plain", 200, r#"_bucket{le="0.000002"}"#),
     ] {
         let mut stream = std::net::TcpStream::connect(cluster.client_address(1)).expect("a node");
         let head = format!("{request} HTTP/1.0\r\nAccept: {accept}\r\n\r\n");
