@@ -67,7 +67,7 @@ impl Collector for Latencies {
         let mut family =
             encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
         let bound = |at: usize| match at + 1 {
-            BUCKETS => f64::MAX,
+            BUCKETS => f64::INFINITY,
             _ => (1_u64 << FIRST_BOUND_BITS << at) as f64 / 1e6,
         };
         for ((api, call), (micros, counts)) in sums {

@@ -56,6 +56,9 @@ async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
         let (_, metrics) = http_get(&cluster.http_address(1), "/metrics").unwrap();
         let count = format!(r#"atoll_request_duration_seconds_count{{api="{api}",call="{call}"}}"#);
         assert!(metrics.contains(&count), "{count} in {metrics}");
+        // Prometheus computes no quantile without this bucket.
+        let last = format!(r#"_duration_seconds_bucket{{le="+Inf",api="{api}",call="{call}"}}"#);
+        assert!(metrics.contains(&last), "{last} in {metrics}");
     }
     find(&cluster, "root", "cluster slow", |it| it["keys"] == "private").await;
     assert!(list(&cluster, "app", "cluster slow").await.iter().all(|it| it["keys"] != "private"));
