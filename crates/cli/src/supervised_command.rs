@@ -4,8 +4,8 @@
 //! `QUIT` unless a terminal already delivers them. If what was held is lost, the group gets
 //! `TERM`, then `KILL` after a grace period. On a terminal the child stays in this process's
 //! group, so that input and job control work; signals then reach only the child, not its
-//! descendants. If this process dies, the [`watchdog`](super::watchdog) kills the child in the same
-//! way.
+//! descendants. If this process dies, the [`watchdog`](super::watchdog) kills the child and its
+//! descendants.
 
 use std::ffi::OsStr;
 use std::io::{IsTerminal as _, Write as _};

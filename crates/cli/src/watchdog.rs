@@ -15,8 +15,17 @@ use std::sync::{Mutex, Once, PoisonError};
 use super::output::note;
 
 /// Each line replaces the list. A line that the death has cut short is not taken.
-const SCRIPT: &str = r#"while read -r line; do targets=$line; done
-[ -z "$targets" ] || kill -s KILL -- $targets"#;
+///
+/// A command on a terminal has no group of its own, so its descendants are looked up in Linux's
+/// `/proc`. Each process is stopped first, so that it can't start another one meanwhile.
+const SCRIPT: &str = r#"
+end() {
+  kill -s STOP -- "$1"
+  for child in $(cat /proc/"$1"/task/*/children); do end "$child"; done
+  kill -s KILL -- "$1"
+}
+while read -r line; do targets=$line; done
+for target in $targets; do end "$target"; done"#;
 
 /// One watchdog serves all commands, since a worker may start hundreds in a second.
 static WATCHDOG: Mutex<Watchdog> = Mutex::new(Watchdog { pipe: None, targets: BTreeSet::new() });
@@ -75,4 +84,27 @@ fn start() -> io::Result<ChildStdin> {
     // A signal to this process's group, as from `timeout` or a terminal, must not reach it.
     shell.process_group(0);
     Ok(shell.spawn()?.stdin.expect("the input is piped"))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn descendants_of_a_command_without_a_group_are_killed() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "sh -c 'sleep 100 & echo started; wait; echo survived'; true"]);
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert_eq!(lines.next().as_deref(), Some("started"));
+
+        let mut watchdog = Watchdog { pipe: None, targets: [child.id().cast_signed()].into() };
+        watchdog.send_targets().unwrap();
+        drop(watchdog);
+        // The output ends when the last of the three processes has ended.
+        assert_eq!(lines.next(), None);
+        assert_eq!(child.wait().unwrap().code(), None);
+    }
 }
