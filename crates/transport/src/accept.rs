@@ -26,7 +26,6 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::either::Either;
-use tonic::transport::server::Connected;
 
 use crate::tls::{Callers, Tls, TlsIdentity};
 
@@ -334,7 +333,8 @@ impl Accepted {
 /// The caller's address and identity, which tonic adds to the extensions of each request.
 pub type ConnectInfo = (Option<SocketAddr>, TlsIdentity);
 
-impl Connected for Accepted {
+#[cfg(feature = "links")]
+impl tonic::transport::server::Connected for Accepted {
     type ConnectInfo = ConnectInfo;
 
     fn connect_info(&self) -> ConnectInfo {

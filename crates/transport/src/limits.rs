@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tonic::transport::{Endpoint, Server};
+use tonic::transport::Endpoint;
 
 /// The header in which a node reports its maximum message size to a client. A larger message would
 /// end the session stream and fail every other call on it.
@@ -57,9 +57,10 @@ impl Default for WireLimits {
 
 impl WireLimits {
     /// Returns a server builder with these limits.
+    #[cfg(feature = "links")]
     #[must_use]
-    pub fn server(&self) -> Server {
-        Server::builder()
+    pub fn server(&self) -> tonic::transport::Server {
+        tonic::transport::Server::builder()
             .tcp_nodelay(true)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
