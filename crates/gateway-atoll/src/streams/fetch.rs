@@ -130,7 +130,7 @@ pub(super) async fn run(
         interval,
         wait_ends: Instant::now() + wait,
     };
-    client.catalog().format().require_feature(Feature::WorkerReports).map_err(refused)?;
+    fetch.stream.require_feature(Feature::WorkerReports).await.map_err(refused)?;
     fetch.run(&login).await.map_err(refused)
 }
 
