@@ -199,6 +199,11 @@ impl Client {
         let is_small = catalog.replicas_to_keep(id).is_some_and(|count| count < 3)
             && regions.as_ref().is_some_and(|it| !it.survives_region);
         spec.replicas = spec.replicas.or(is_small.then_some(1));
+        // Three replicas would be refused on two nodes. The default starts with two, and grows.
+        let waits_for_third_node = spec.replicas == Some(3) && catalog.nodes().count() == 2;
+        if spec.protocol == atoll_cluster::Protocol::PrimaryBackup && waits_for_third_node {
+            spec.replicas = None;
+        }
         let policy = regions.unwrap_or_default();
         match wants_fewer {
             true => self.create_keyspace_in(&spec, min_in_sync, &policy).await,
