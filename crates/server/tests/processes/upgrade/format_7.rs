@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_client::ClusterFormat;
+use atoll_client::{Client, ClusterFormat, Options};
 use serde_json::json;
 
 use super::contents::{
@@ -93,7 +93,11 @@ async fn damaged_compressed_value_is_repaired_by_a_rebuild() {
     cluster.start_node(1);
     cluster.node_ready(1).await;
 
-    let client = cluster.client(LONG).await;
+    // A read goes to a replica in the client's region, which is otherwise that of its fastest seed.
+    let addresses = cluster.all().map(|node| cluster.client_address(node));
+    let options = Options { timeout: LONG, ..Options::default() };
+    let client = Client::builder().addresses(addresses).options(options).region("eu".parse().ok());
+    let client = client.connect().await.unwrap();
     let shard = client.describe_keyspace("pages").await.unwrap().shards[0].shard;
     let lines = Vec::from_iter((1..=200).map(|line| format!("line {line} of page 2")));
     let read_at_node_1 = async || {
