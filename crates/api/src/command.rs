@@ -16,7 +16,7 @@ use crate::owner::{OwnedGrant, OwnedOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
-pub use intent::{CommitOnceOp, Decision, IntentOp, PartKey, TxnId, Unsettled};
+pub use intent::{CommitOnceOp, Decision, IntentOp, OpenTxn, PartKey, TxnId, Unsettled};
 
 /// Identifies a request, so that retries are detected (RIFL 3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -72,7 +72,8 @@ pub use atoll_base::Direction;
 pub use batch::{BatchReader, BatchWriter, TimeDispute};
 pub use command::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
-    DeleteOp, GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
+    DeleteOp, GuardedOp, IntentOp, Op, OpenTxn, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep,
+    Unsettled,
 };
 pub use description::{Description, Proposer, Right, Space, StepTarget, Target, Waits};
 pub use event::{Event, EventKind};

@@ -392,6 +392,8 @@ features! {
         UncompressedChecksums = "checksums of uncompressed values",
         /// A transaction of etcd's API is refused if one of its ranges does not fit into a page.
         WholeEtcdRanges = "transactions with whole ranges",
+        /// Nodes run barriers, by which a scan reads several shards at one moment.
+        Barriers = "barriers",
     }
 }
 

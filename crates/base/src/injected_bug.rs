@@ -171,6 +171,12 @@ bugs! {
     RangeNotCounted,
     /// A snapshot of several shards uses a single round of requests.
     OneRound,
+    /// A leader ends the pause of a barrier without checking that the shard is unchanged.
+    ResumedUnchecked,
+    /// A barrier leaves out a transaction that is committed and not yet resolved.
+    CommittedIntentNotResolved,
+    /// A barrier takes a transaction for undecided if its anchor is outside the shards to read.
+    OtherAnchorsNotPaused,
     /// A read of the past misses a transaction that was committed by then and resolved later.
     LateResolveMissed,
     /// A commit takes the anchor's time, although a prepare had a later one.

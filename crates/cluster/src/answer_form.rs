@@ -58,7 +58,11 @@ impl LeaderlessOp {
             | RequestBody::Lease { .. }
             | RequestBody::LeaseOutside { .. }
             | RequestBody::Leases { .. } => Err("leases"),
-            RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
+            RequestBody::Revision { .. }
+            | RequestBody::KeepHistory { .. }
+            | RequestBody::Barrier { .. }
+            | RequestBody::Pause(_)
+            | RequestBody::Resume(_) => Err("revisions"),
             RequestBody::History | RequestBody::AsOf { .. } | RequestBody::KeyHistory { .. } => {
                 Err("history")
             }

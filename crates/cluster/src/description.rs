@@ -48,7 +48,7 @@ pub enum RequestKeys<'a> {
     Key(&'a Bytes),
     /// It reads the keys from this one on.
     Range(&'a Bytes, &'a KeyEnd),
-    /// It reads the keys that the caller takes the shard to hold.
+    /// It reads these keys, which the caller takes the shard to hold unless it is a barrier.
     ShardRange(&'a KeyRange),
     /// It reads a stream.
     Stream(&'a Bytes),
@@ -161,6 +161,9 @@ impl RequestBody {
             Self::LeaseOwners { name } => {
                 It { keys: RequestKeys::Key(name), ..It::internal(RequestRight::Keys) }
             }
+            Self::Barrier { range } => {
+                It { keys: RequestKeys::ShardRange(range), ..It::internal(RequestRight::Keys) }
+            }
             Self::DelayWrites { time } if *time > WRITES_DELAYED_SHORT => {
                 It::internal(RequestRight::ReadAll)
             }
@@ -189,6 +192,8 @@ impl RequestBody {
             | Self::Transfer(_)
             | Self::Members(_)
             | Self::Retire(_)
+            | Self::Pause(_)
+            | Self::Resume(_)
             | Self::ValidTokens
             | Self::AwaitResolved => It::internal(RequestRight::Root),
         }

@@ -13,12 +13,14 @@
 //! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
 //! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
-//! - [`txn`]: transactions over several shards; [`snapshot`]: several shards at one moment.
+//! - [`txn`]: transactions over several shards.
+//! - [`barrier`], [`snapshot`]: several shards at one moment, for scans and for backups.
 //! - [`lease_walk`]: visits the copies of a lease after splits.
 //! - [`subjects`]: publish-subscribe: which subscriptions and peers get a message.
 
 mod answer_form;
 pub mod auth;
+pub mod barrier;
 pub mod cache;
 pub mod call;
 pub mod catalog;

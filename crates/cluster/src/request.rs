@@ -13,6 +13,7 @@ use atoll_base::{
 };
 use bytes::Bytes;
 
+use crate::barrier::{Pause, Paused, Resume};
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
 use crate::quota::{QuotaRequest, QuotaResponse};
@@ -206,6 +207,16 @@ pub enum RequestBody {
         /// How long.
         time: Duration,
     },
+    /// Asks the node to run a [barrier](crate::barrier) over a range of the shard's keyspace. The
+    /// node needs no replica of the shard. Since format 8.
+    Barrier {
+        /// The keys, in any number of shards.
+        range: KeyRange,
+    },
+    /// The first step of a barrier. Since format 8.
+    Pause(Box<Pause>),
+    /// The second step of a barrier. Since format 8.
+    Resume(Box<Resume>),
     /// Reserves keys for a transaction that keeps losing against others. The response comes when no
     /// older one has any of them.
     Reserve(Box<Reservation>),
@@ -436,6 +447,10 @@ pub enum ResponseBody {
     ValidTokens(Box<ValidTokens>),
     /// The delay of writes has started or ended.
     WritesDelayed,
+    /// The revisions that show the range at one moment, in key order.
+    Barrier(Vec<(KeyRange, Revision)>),
+    /// The state of a shard that a barrier has paused.
+    Paused(Box<Paused>),
     /// The keys are reserved, or released.
     Reserved,
     /// No response, but a link's report of where the node has spent the time of the response with

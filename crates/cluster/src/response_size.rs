@@ -19,6 +19,11 @@ impl ResponseBody {
             Self::Get { kv, .. } => kv.iter().map(KeyValue::cost).sum(),
             Self::Range { page, .. } | Self::ExpiringRange { page, .. } => of_page(page),
             Self::AsOf(past) => 2 * of_items(past.parts.iter().map(|(range, _)| &range.start)),
+            Self::Barrier(parts) => 2 * of_items(parts.iter().map(|(range, _)| &range.start)),
+            Self::Paused(paused) => {
+                let open = paused.intents.iter().chain(paused.decisions.iter().map(|(it, _)| it));
+                of_items(open.map(|it| &it.anchor.key))
+            }
             Self::KeyHistory(all) => all.iter().flat_map(|it| &it.kv).map(KeyValue::cost).sum(),
             Self::Watch(batch) => batch.events.iter().map(|event| event.cost()).sum(),
             Self::Lease(status) | Self::OwnedLease(status, _) => of_items(&status.keys),

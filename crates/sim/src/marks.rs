@@ -6,6 +6,9 @@
 pub const ALL: &[&str] = &[
     "a backup joined the in-sync set",
     "a backup requested to replace its primary",
+    "a barrier found one moment of its shards",
+    "a barrier met the intent of a committed transaction",
+    "a barrier paused the anchor of a transaction too",
     "a change of members was refused",
     "a change that needs a missing node was refused",
     "a change that waited for silent members was undone",
@@ -128,6 +131,7 @@ pub const ALL: &[&str] = &[
     "a session came back from the archive",
     "a session was archived",
     "a session was forgotten",
+    "a shard changed during a barrier",
     "a shard found that its time had been set back wrongly",
     "a shard was merged",
     "a shard was split",

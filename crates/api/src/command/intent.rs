@@ -143,3 +143,24 @@ pub struct Unsettled {
     /// A key of the shard that reports it.
     pub part: PartKey,
 }
+
+/// Names the transaction of an intent or of a decision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OpenTxn {
+    /// Its id. Two users may have the same one.
+    pub txn: TxnId,
+    /// A key of the anchor shard.
+    pub anchor: PartKey,
+    /// The user who has sent it.
+    pub owner: Option<crate::owner::UserHash>,
+}
+
+impl OpenTxn {
+    /// Whether both name one transaction. Some of its parts have no owner if users were enforced
+    /// while it ran.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        (self.txn, &self.anchor) == (other.txn, &other.anchor)
+            && self.owner.zip(other.owner).is_none_or(|(one, other)| one == other)
+    }
+}

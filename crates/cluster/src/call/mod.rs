@@ -135,6 +135,10 @@ impl Call {
             RequestBody::Leaderless(request) => Self::leaderless(&request.op),
             // The shard has delayed its writes too often; the snapshot goes on without.
             RequestBody::DelayWrites { .. } => Self::read().ending_on(Code::Overloaded),
+            // The barrier starts over if a shard has other keys now, or was written meanwhile.
+            RequestBody::Pause(_) | RequestBody::Resume(_) => {
+                Self::read().ending_on(Code::Conflict).ending_if_moved()
+            }
             // Older transactions wait already; this one goes on without a reservation.
             RequestBody::Reserve(_) => Self::read().ending_on(Code::Overloaded),
             _ => Self::read(),

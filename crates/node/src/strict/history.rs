@@ -4,16 +4,22 @@
 //! it trims no history for the duration of one hold, unless the log says that there are none
 //! (`retention`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Retry, Revision, ShardId, Time};
+
+/// How long the revision of a barrier is kept. A scan that takes longer asks for a hold.
+const BRIEF_HOLD: Duration = Duration::from_secs(2);
 
 /// A leader's active holds.
 #[derive(Default)]
 pub(crate) struct HistoryHolds {
     /// The expiry of each hold, by its oldest revision.
     until: BTreeMap<Revision, Time>,
+    /// The holds that barriers have left, in the order of their revisions and their ends. Later
+    /// leaders are not told of them, which would cost each scan a log entry.
+    brief: VecDeque<(Revision, Time)>,
     /// Holds of the previous leader may last until this time.
     unknown_until: Option<Time>,
 }
@@ -22,6 +28,7 @@ impl HistoryHolds {
     /// Starts a term. Holds of the previous term expire within `time`.
     pub(crate) fn begin(&mut self, now: Time, time: Duration) {
         self.until.clear();
+        self.brief.clear();
         self.unknown_until = Some(now.after(time));
     }
 
@@ -34,6 +41,18 @@ impl HistoryHolds {
     pub(crate) fn keep(&mut self, from: Revision, now: Time, time: Duration) {
         self.forget_old(now);
         self.until.insert(from, now.after(time));
+    }
+
+    /// Keeps the shard's current revision for the scan of a barrier.
+    pub(crate) fn keep_briefly(&mut self, revision: Revision, now: Time) {
+        self.forget_old(now);
+        self.brief.pop_back_if(|(last, _)| *last == revision);
+        self.brief.push_back((revision, now.after(BRIEF_HOLD)));
+    }
+
+    /// When the first brief hold ends.
+    pub(crate) fn next_brief_end(&self, now: Time) -> Option<Time> {
+        self.brief.iter().map(|(_, until)| *until).find(|until| *until > now)
     }
 
     /// The log has shown that previous leaders have left no holds.
@@ -54,24 +73,31 @@ impl HistoryHolds {
 
     fn forget_old(&mut self, now: Time) {
         self.until.retain(|_, until| *until > now);
+        while self.brief.pop_front_if(|(_, until)| *until <= now).is_some() {}
         self.unknown_until.take_if(|until| *until <= now);
+    }
+
+    /// The oldest revision that is held, and the end of that hold.
+    fn oldest(&self, now: Time) -> Option<(Revision, Time)> {
+        let is_active = |(_, until): &(Revision, Time)| *until > now;
+        let held = self.until.iter().map(|(from, until)| (*from, *until)).find(is_active);
+        held.into_iter().chain(self.brief.iter().copied().find(is_active)).min()
     }
 
     /// Caps the compaction revision `wanted` at the oldest hold.
     pub(crate) fn limit(&mut self, wanted: Revision, now: Time) -> Revision {
         self.forget_old(now);
-        match (self.unknown_until, self.until.first_key_value()) {
+        match (self.unknown_until, self.oldest(now)) {
             (Some(_), _) => Revision::ZERO,
-            (None, Some((held, _))) => wanted.min(*held),
+            (None, Some((held, _))) => wanted.min(held),
             (None, None) => wanted,
         }
     }
 
     /// Rejects a manual compaction beyond the oldest hold.
     pub(crate) fn check(&self, shard: ShardId, to: Revision, now: Time) -> Result<(), Failure> {
-        let mut held = self.until.iter().filter(|(_, until)| **until > now);
-        match held.next() {
-            Some((held, until)) if to > *held => {
+        match self.oldest(now) {
+            Some((held, until)) if to > held => {
                 let seconds = until.since(now).as_secs() + 1;
                 let text = format!(
                     "compaction of shard {shard} to revision {to} refused: a snapshot reads \
@@ -103,5 +129,16 @@ mod tests {
         assert!(holds.check(ShardId(2), Revision(5), at(199)).is_ok());
         assert_eq!(holds.limit(Revision(9), at(200)), Revision(7));
         assert_eq!(holds.limit(Revision(9), at(250)), Revision(9));
+    }
+
+    #[test]
+    fn brief_hold_stops_compactions_and_is_not_announced() {
+        let (at, mut holds) = (Time::from_millis, HistoryHolds::default());
+        holds.keep_briefly(Revision(5), at(0));
+        holds.keep_briefly(Revision(7), at(100));
+        assert!(!holds.has_known(at(100)) && holds.next_end(at(100)).is_none());
+        assert!(holds.check(ShardId(2), Revision(6), at(1999)).is_err());
+        assert_eq!(holds.limit(Revision(9), at(2000)), Revision(7));
+        assert_eq!(holds.limit(Revision(9), at(2100)), Revision(9));
     }
 }

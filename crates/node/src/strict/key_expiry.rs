@@ -29,7 +29,7 @@ impl Replica {
     /// When the next batch may be due; `None` until the last one is applied.
     pub(crate) fn next_key_expiry(&self, turn: &TurnContext) -> Option<Time> {
         let (term, time) = (self.led()?, self.state_machine()?.next_key_expiry()?);
-        if self.writes.delay.is_on(turn.now) {
+        if self.writes.held_until().is_some_and(|until| until > turn.now) {
             // A snapshot of several shards waits for revisions that stand still.
             return Some(turn.now.after(BATCH_PAUSE));
         }

@@ -39,12 +39,14 @@ impl Replica {
         // A lease must not end while its keep-alive waits for this replica to apply entries.
         let behind = (self.applied < self.paused_through).then_some(Time::MAX);
         let until =
-            behind.or(self.writes.delay.until()).unwrap_or_default().max(self.timers.paused_until);
+            behind.or(self.writes.held_until()).unwrap_or_default().max(self.timers.paused_until);
         if until > turn.now {
             // A snapshot of several shards waits for keys and streams that stand still. It may end
             // the delay early.
             let at = until.min(turn.now.after(BATCH_PAUSE));
-            for due in all.extract_if(.., |due| *due != Due::Clean) {
+            // Only a barrier fails by any entry, also by one that changes no key.
+            let is_paused = self.writes.pauses.until().is_some();
+            for due in all.extract_if(.., |due| is_paused || *due != Due::Clean) {
                 self.timers.rearm(&due, Some(at), turn.now);
             }
         }

@@ -3,6 +3,7 @@
 //! `replica` has the state and the turn; the other modules add one feature each.
 
 mod apply;
+mod barrier;
 pub(crate) mod catalog_writes;
 mod catch_up;
 mod compat;
@@ -21,6 +22,7 @@ mod member_probe;
 pub(crate) mod members;
 mod missed_split;
 mod paged_reads;
+mod pauses;
 pub(crate) mod quiesce;
 pub(crate) mod reads;
 pub(crate) mod replica;

@@ -16,6 +16,7 @@ use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, Reply
 use atoll_base::{
     Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
 };
+use atoll_cluster::barrier::Paused;
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
 use atoll_state_machine::StateMachine;
 use bytes::Bytes;
@@ -59,6 +60,13 @@ pub(crate) enum ReadOp {
         range: KeyRange,
         writers: Option<Vec<TxnId>>,
     },
+    /// The state for a barrier over the range, once the entry at `after` is applied.
+    Pause {
+        range: KeyRange,
+        after: LogIndex,
+    },
+    /// The revision at which a barrier's pause has ended. A replaced leader must not give it.
+    Resume(Revision),
     /// About streams; may wait for messages.
     Stream(StreamQuery),
     /// The revision, once the decisions are deleted that existed when the read was confirmed.
@@ -88,7 +96,9 @@ impl ReadOp {
     /// The shard may have been split or closed since the read was admitted.
     fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
         match self {
-            Self::Revision { range, .. } | Self::OpenView { range, .. } => {
+            Self::Revision { range, .. }
+            | Self::OpenView { range, .. }
+            | Self::Pause { range, .. } => {
                 state_machine.check_serves(&range.start, &range.key_end())
             }
             _ => state_machine.check_open(),
@@ -113,6 +123,8 @@ impl ReadOp {
             // A revision read waits only for the intents that it found at first.
             Self::Revision { .. }
             | Self::OpenView { .. }
+            | Self::Pause { .. }
+            | Self::Resume(_)
             | Self::Resolved(_)
             | Self::Coordination(_)
             | Self::History(..)
@@ -174,7 +186,7 @@ pub(crate) struct Reads {
     queued_after: LogIndex,
     asked: BTreeMap<u64, Group>,
     confirmed: VecDeque<(LogIndex, Group)>,
-    /// Reads that are confirmed and applied, but blocked by intents.
+    /// Reads that are confirmed and applied, but blocked by intents or, for a pause, by later entries.
     locked: Vec<(PendingRequest, ReadOp)>,
     /// When `locked` became non-empty.
     locked_since: Option<Time>,
@@ -392,6 +404,10 @@ impl Reads {
         timers: &mut Timers,
         turn: &mut TurnContext,
     ) {
+        if matches!(what, ReadOp::Pause { after, .. } if state_machine.applied() < after) {
+            // It waits here and not in its group, so that it delays no other read.
+            return self.locked.push((caller, what));
+        }
         if let ReadOp::Revision { writers: None, .. } | ReadOp::OpenView { writers: None, .. } =
             what
         {
@@ -513,6 +529,16 @@ impl Reads {
             ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
                 (Ok(ResponseBody::Revision(newest)), 0)
             }
+            ReadOp::Pause { range, .. } => {
+                let paused = Paused {
+                    applied: (state_machine.applied_term(), state_machine.applied()),
+                    held: state_machine.key_range().clone(),
+                    intents: state_machine.intents_in(&range),
+                    decisions: state_machine.decisions(),
+                };
+                (Ok(ResponseBody::Paused(Box::new(paused))), state_machine.intent_bytes())
+            }
+            ReadOp::Resume(revision) => (Ok(ResponseBody::Revision(revision)), 0),
             ReadOp::Refusal(reply) => (Ok(ResponseBody::Command(*reply)), 0),
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
             ReadOp::Stream(query) => {

@@ -290,6 +290,7 @@ impl Replica {
 
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
+        self.writes.pauses.end_old(turn.now);
         self.await_commits(turn);
         self.keep_leases_during_large_entry(turn);
         self.propose_expiries(turn);

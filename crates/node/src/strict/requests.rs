@@ -203,6 +203,12 @@ impl Replica {
                 Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
                 Err(failure) => turn.refuse(caller, failure),
             },
+            RequestBody::Pause(pause) => self.on_pause(caller, *pause, turn),
+            RequestBody::Resume(resume) => self.on_resume(caller, *resume, turn),
+            RequestBody::Barrier { .. } => {
+                let text = "a barrier is run by the node's client, and not by a replica";
+                turn.refuse(caller, Failure::new(Code::Unsupported, text));
+            }
             // The lane handles this, because the response outlives the replica.
             RequestBody::Retire(_) => {}
             RequestBody::Status
@@ -372,6 +378,9 @@ impl Replica {
             | RequestBody::AsOf { range, .. }
             | RequestBody::KeepHistory { range, .. } => {
                 self.check_range(&range.start, &range.key_end())
+            }
+            RequestBody::Pause(pause) => {
+                self.check_range(&pause.range.start, &pause.range.key_end())
             }
             RequestBody::Reserve(_) if self.shard() == ShardId::SYSTEM => {
                 Err(Failure::new(Code::Unsupported, "keyspace system takes no reservations"))
@@ -663,6 +672,8 @@ fn is_safe_at_any_range(body: &RequestBody) -> bool {
         | RequestBody::Lock { .. }
         | RequestBody::Observe { .. }
         | RequestBody::LeaseOwners { .. }
+        | RequestBody::Pause(_)
+        | RequestBody::Resume(_)
         | RequestBody::KeyHistory { .. } => true,
         _ => false,
     }

@@ -52,6 +52,8 @@ impl Replica {
         }
         if let Some(key) = moved
             && (must_move || must_wait && self.reshaping.move_again_at <= turn.now)
+            // These entries follow each other without a gap, so no barrier would succeed.
+            && self.writes.pauses.until().is_none()
             && !self.is_pending(self.reshaping.moving)
             && !self.is_pending(self.reshaping.proposed)
         {

@@ -24,6 +24,8 @@ impl Replica {
             let holds_end = self.follow_holds(turn);
             let dates = self.check_dates(turn);
             let paused_until = self.skipped.paused_until(OwnWork::History, turn.now);
+            // Any entry would make a barrier fail.
+            let paused_until = paused_until.max(self.writes.pauses.until());
             let history_expiry = paused_until.or_else(|| self.trim_history(turn));
             let (marks, correction) = (self.report_marks(turn), self.correct_time(turn));
             self.retention.wake_at =
@@ -98,6 +100,7 @@ impl Replica {
             policy.limits.age.and_then(|_| state_machine.next_history_expiry(policy.limits));
         // History that is too old, but within the undo window, waits for that.
         let expiry = trim.next.or(expiry);
+        let is_wanted = trim.revision.is_some_and(|it| it > state_machine.compact_revision());
         if let Some(wanted) = trim.revision.filter(|it| *it > state_machine.compact_revision())
             && !self.is_pending(self.retention.trim_proposed)
             && let revision = self.timers.history.limit(wanted, turn.now)
@@ -109,7 +112,8 @@ impl Replica {
             // A rejected proposal is repeated in a later turn.
             self.retention.trim_proposed = self.propose_op(op, turn).ok();
         }
-        expiry.map(|at| wake_for(at, turn).max(turn.now.after(AGE_PAUSE)))
+        let expiry = expiry.map(|at| wake_for(at, turn).max(turn.now.after(AGE_PAUSE)));
+        Time::earliest([expiry, self.timers.history.next_brief_end(turn.now).filter(|_| is_wanted)])
     }
 
     /// Lets a client's compaction of all history also remove what the last revision has deleted.

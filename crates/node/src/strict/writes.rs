@@ -28,6 +28,7 @@ use bytes::Bytes;
 
 use super::delay::WriteDelay;
 use super::lock_waiters::LockWaiters;
+use super::pauses::Pauses;
 use super::reads::LOCKED_MAX;
 use crate::knobs;
 use crate::pending_request::{PendingRequest, hash_of};
@@ -60,6 +61,7 @@ pub(crate) struct Writes {
     /// When `aside` became non-empty.
     aside_since: Option<Time>,
     pub(crate) delay: WriteDelay,
+    pub(super) pauses: Pauses,
     /// The end of the log when a large entry began. Commands with ranges wait until that is applied. They
     /// then share the budget of one entry, instead of filling the log with further large ones.
     pub(crate) ranges_wait_for: Option<LogIndex>,
@@ -144,6 +146,10 @@ impl Writes {
 
     /// Whether the queued commands are proposed in this turn.
     pub(crate) fn is_batch_due(&mut self, turn: &TurnContext) -> bool {
+        if self.pauses.until().is_some() {
+            self.gather_until = None;
+            return false;
+        }
         let (now, lingered, gathered) =
             (turn.now, self.linger_until.take(), self.gather_until.take());
         if self.queued.is_empty() {
@@ -173,7 +179,13 @@ impl Writes {
 
     /// When commands that are held back become due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        Time::earliest([self.delay.until(), self.linger_until, self.gather_until])
+        let batch_due = Time::earliest([self.linger_until, self.gather_until]);
+        Time::earliest([self.delay.until(), self.pauses.until().or(batch_due)])
+    }
+
+    /// Until when a snapshot or a barrier needs the shard to stand still.
+    pub(crate) fn held_until(&self) -> Option<Time> {
+        self.delay.until().max(self.pauses.until())
     }
 
     /// Whether a command has to wait: for a lock, for a large entry, or while writes are delayed.
@@ -305,6 +317,21 @@ impl Writes {
         if let Some(last) = self.pending.back_mut() {
             last.revoked.append(&mut self.revoked);
         }
+    }
+
+    /// Tracks an entry with so many commands. The caller gets the reply to the last one.
+    pub(super) fn appended_for_one(
+        &mut self,
+        caller: PendingRequest,
+        commands: usize,
+        place: (Term, LogIndex),
+        proposed_at: Time,
+    ) {
+        let mut callers = vec![PendingRequest { id: EXPIRED, ..caller }; commands - 1];
+        callers.push(caller);
+        self.count += commands;
+        self.revoked.clear();
+        self.appended(vec![callers], place, proposed_at);
     }
 
     /// The leases whose revoke is proposed and not yet applied.

@@ -1,12 +1,16 @@
 //! Simulated coordinators of cross-shard transactions. They transfer money and read all accounts,
-//! in a transaction, a snapshot or as of a past time. Each may crash or pause at any step; its transaction is then recovered
-//! when a shard's leader reports it.
+//! in a transaction, a snapshot, behind a barrier or as of a past time. Each may crash or pause at any
+//! step; its transaction is then recovered when a shard's leader reports it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_api::{CommandId, IntentReply, KeyEnd, RangeQuery, Reply, TxnResult, TxnStep, Unsettled};
+use atoll_api::{
+    CommandId, IntentReply, KeyEnd, KeyRange, PartKey, RangeQuery, Reply, TxnResult, TxnStep,
+    Unsettled,
+};
 use atoll_base::{Code, Failure, Revision, Rng, ShardId, Timestamp};
+use atoll_cluster::barrier::{self, Barrier, Target};
 use atoll_cluster::call::IdPool;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
 use atoll_cluster::txn::{self, Division, Outcome, Plan, Step};
@@ -64,8 +68,10 @@ enum Work {
     Txn(Box<txn::Coordinator>, Option<Goal>),
     /// Takes a snapshot.
     Rounds(Box<SnapshotRounds>),
-    /// Reads one.
-    Read(Vec<(Group, Pair)>),
+    /// Finds one moment of some groups, as a scan does.
+    Barrier(Box<Barrier>),
+    /// Reads the first so many groups at one moment.
+    Read(Vec<(Group, Pair)>, usize),
     /// Reads all accounts as of a past time.
     Past(Box<PastReader>),
 }
@@ -163,7 +169,10 @@ impl Trader {
         self.coordinators[at].began = ctx.record.history.stamp();
         self.coordinators[at].acknowledged = self.acknowledged;
         if !is_last && !self.must_create && self.rng.chance(1, 4) {
-            return self.begin_snapshot(at, ctx);
+            return match self.rng.chance(1, 3) {
+                true => self.begin_snapshot(at, ctx),
+                false => self.begin_barrier(at, ctx),
+            };
         }
         if !is_last && !self.commit_times.is_empty() && self.rng.chance(1, 6) {
             return self.begin_past(at, ctx);
@@ -224,7 +233,7 @@ impl Trader {
     /// Handles the response to a message, or its failure.
     fn answered(
         &mut self,
-        job: Job,
+        (job, shard): (Job, ShardId),
         result: Result<ResponseBody, Failure>,
         ctx: &mut ClientContext<'_>,
     ) {
@@ -234,6 +243,14 @@ impl Trader {
             None => return,
             Some(Work::Txn(txn, goal)) => (txn, *goal),
             Some(Work::Past(_)) => return self.past_answered(job, result, ctx),
+            Some(Work::Barrier(barrier)) => {
+                barrier.on_response(job.message, result.map(|body| (shard, body)));
+                self.coordinators[at].open -= 1;
+                if self.coordinators[at].open == 0 {
+                    self.advance_barrier(at, ctx);
+                }
+                return;
+            }
             Some(_) => return self.snapshot_answered(job, result, ctx),
         };
         let is_decided = match &result {
@@ -248,6 +265,10 @@ impl Trader {
         };
         txn.on_response(job.message, result);
         self.coordinators[at].open -= 1;
+        if is_decided && goal == Some(Goal::Transfer) {
+            // Others can see it from now on, also if its coordinator never reports it.
+            self.record_transfer(at, ctx);
+        }
         // Abandoned intents delay splits, so those runs mostly crash where a decision has to move.
         let crash_odds = match ctx.shell.shape.reshapes {
             true if is_decided && goal == Some(Goal::Transfer) => 2,
@@ -274,7 +295,7 @@ impl Trader {
         outcome: &Outcome,
         ctx: &mut ClientContext<'_>,
     ) {
-        let coordinator = &mut self.coordinators[at];
+        let coordinator = &self.coordinators[at];
         let (began, ended) = (coordinator.began, ctx.record.history.stamp());
         self.lists.on_outcome(began, outcome, ended);
         if let Some((shard, id)) = coordinator.id.filter(|_| outcome.retires_id()) {
@@ -285,8 +306,7 @@ impl Trader {
             (Outcome::Done { results, .. }, Goal::Audit) => self.on_audit(at, results, ctx),
             (Outcome::Done { succeeded: true, .. }, Goal::Transfer) => {
                 self.acknowledged += 1;
-                let accesses = std::mem::take(&mut coordinator.accesses);
-                self.history.push(Committed { began, ended, accesses });
+                self.record_transfer(at, ctx);
             }
             (Outcome::Done { .. }, Goal::Bootstrap) => self.must_create = false,
             (Outcome::Repeat(_), _) => {
@@ -296,11 +316,61 @@ impl Trader {
         }
     }
 
+    /// Adds a transfer that has committed to the history, unless it is there already.
+    fn record_transfer(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
+        let Coordinator { began, accesses, .. } = &mut self.coordinators[at];
+        if !accesses.is_empty() {
+            let (ended, accesses) = (ctx.record.history.stamp(), std::mem::take(accesses));
+            self.history.push(Committed { began: *began, ended, accesses });
+        }
+    }
+
     fn begin_snapshot(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         let ranges = self.groups.iter().map(|group| group.range()).collect();
         let (rounds, questions) = SnapshotRounds::begin(ranges);
         self.coordinators[at].work = Some(Work::Rounds(Box::new(rounds)));
         self.ask(at, questions, ctx);
+    }
+
+    /// Sometimes leaves the last groups out, so that anchors lie in other shards.
+    fn begin_barrier(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
+        let all = self.groups.len();
+        let count =
+            if self.rng.chance(1, 2) { all } else { self.rng.range(1, all as u64) as usize };
+        let part = |group: &Group| (group.shard(ctx).keyspace, accounts_of(*group));
+        let parts = self.groups[..count].iter().map(part).collect();
+        let time = Duration::from_millis(*self.rng.pick(&[1, 20, 200]).expect("it has items"));
+        let barrier = Box::new(Barrier::new(self.rng.next_u64(), parts, time));
+        self.coordinators[at].work = Some(Work::Barrier(barrier));
+        self.advance_barrier(at, ctx);
+    }
+
+    fn advance_barrier(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
+        let Coordinator { work: Some(Work::Barrier(barrier)), open, .. } =
+            &mut self.coordinators[at]
+        else {
+            return;
+        };
+        let shard_of = |it: &PartKey| Some(ctx.shard_of(it.keyspace, &it.key)?.shard);
+        let requests = match barrier.next_step(shard_of) {
+            barrier::Step::Send(requests) => requests,
+            barrier::Step::End(Ok(revisions)) => {
+                atoll_base::cov_mark!("a barrier found one moment of its shards");
+                return self.read(at, revisions, ctx);
+            }
+            barrier::Step::End(Err(_)) => return self.finish(at, ctx),
+        };
+        *open = requests.len();
+        for (slot, barrier::Request { number, to, body }) in requests.into_iter().enumerate() {
+            let mut retrying = RetryingCall::new(ShardId::default(), body, timeout(ctx));
+            match to {
+                Target::Key(key) => retrying.key = Some(key),
+                Target::Shard(shard) => retrying.shard = shard,
+            }
+            assert!(slot < WIDTH, "a barrier has {} parts, limit {WIDTH}", slot + 1);
+            let job = Job { coordinator: at, message: number };
+            self.requests.start_call(at * WIDTH + slot, job, retrying, ctx);
+        }
     }
 
     /// Sends requests to the shards of the groups with these indexes.
@@ -335,7 +405,7 @@ impl Trader {
                 Progress::Taken(revisions) => self.read(at, revisions, ctx),
                 Progress::Failed(_) => self.finish(at, ctx),
             },
-            Some(Work::Read(found)) => {
+            Some(Work::Read(found, groups)) => {
                 let Ok(ResponseBody::Range { page, .. }) = answer else {
                     // The revision may be compacted: abandon the snapshot.
                     (0..WIDTH).for_each(|slot| self.requests.drop_job(at * WIDTH + slot));
@@ -350,7 +420,10 @@ impl Trader {
                     atoll_base::cov_mark!("a snapshot of several shards was read");
                     let mut found = std::mem::take(found);
                     found.sort_by_key(|(group, pair)| (*group, pair.key));
-                    self.check_read(at, &found, ctx);
+                    match *groups == self.groups.len() {
+                        true => self.check_read(at, &found, ctx),
+                        false => _ = self.record_read(at, &found, ctx),
+                    }
                     self.finish(at, ctx);
                 }
             }
@@ -358,16 +431,16 @@ impl Trader {
         }
     }
 
-    /// Reads all accounts as a snapshot has them.
+    /// Reads the accounts of the first groups, each at its revision.
     fn read(&mut self, at: usize, revisions: Vec<Revision>, ctx: &mut ClientContext<'_>) {
         let read = |(group, revision): (&Group, Revision)| {
-            let start = group.key(KeyNumber(TRADED_FROM));
-            let end = KeyEnd::Until(group.key(KeyNumber(TRADED_FROM + ACCOUNTS)));
-            let query = RangeQuery { at: Some(revision), ..RangeQuery::new(start, end) };
+            let keys = accounts_of(*group);
+            let query = RangeQuery::new(keys.start.clone(), keys.key_end());
+            let query = RangeQuery { at: Some(revision), ..query };
             RequestBody::Range { query, consistency: Consistency::Linearizable, user: None }
         };
+        self.coordinators[at].work = Some(Work::Read(Vec::new(), revisions.len()));
         let questions = self.groups.iter().zip(revisions).map(read).enumerate().collect();
-        self.coordinators[at].work = Some(Work::Read(Vec::new()));
         self.ask(at, questions, ctx);
     }
 
@@ -456,14 +529,25 @@ impl Trader {
             return;
         }
         self.check_balances(at, seen, ctx);
-        let ended = ctx.record.history.stamp();
-        let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
-        self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
+        let ended = self.record_read(at, seen, ctx);
         ctx.record.note(self.lists.on_read((began, ended), seen));
         if ctx.record.is_closing {
             ctx.record.note(serial::check(&self.history));
             ctx.record.note(self.lists.check(began));
         }
+    }
+
+    /// Adds a read of any accounts to the history that must be serializable. Returns its end.
+    fn record_read(
+        &mut self,
+        at: usize,
+        seen: &[(Group, Pair)],
+        ctx: &mut ClientContext<'_>,
+    ) -> Stamp {
+        let (began, ended) = (self.coordinators[at].began, ctx.record.history.stamp());
+        let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
+        self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
+        ended
     }
 
     fn check_balances(&self, at: usize, seen: &[(Group, Pair)], ctx: &mut ClientContext<'_>) {
@@ -540,6 +624,11 @@ impl Trader {
     }
 }
 
+fn accounts_of(group: Group) -> KeyRange {
+    let end = group.key(KeyNumber(TRADED_FROM + ACCOUNTS));
+    KeyRange { start: group.key(KeyNumber(TRADED_FROM)), end: Some(end) }
+}
+
 fn timeout(ctx: &ClientContext<'_>) -> Duration {
     if ctx.shell.shape.reshapes { RESHAPING_TIMEOUT } else { TIMEOUT }
 }
@@ -567,7 +656,9 @@ impl Caller for Trader {
                 None => self.next(slot / WIDTH, ctx),
                 Some(_) => self.advance(slot / WIDTH, ctx),
             },
-            SlotOutcome::Ended { job, end, .. } => self.answered(job, end.into_result(), ctx),
+            SlotOutcome::Ended { job, shard, end, .. } => {
+                self.answered((job, shard), end.into_result(), ctx)
+            }
         }
     }
 }

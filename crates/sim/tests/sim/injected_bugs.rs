@@ -623,6 +623,17 @@ fn snapshots_of_one_round_are_caught() {
 }
 
 #[test]
+fn scans_of_several_moments_are_caught() {
+    for bug in [
+        InjectedBug::ResumedUnchecked,
+        InjectedBug::CommittedIntentNotResolved,
+        InjectedBug::OtherAnchorsNotPaused,
+    ] {
+        is_caught_by_script("scans_beside_transfers.txt", bug, TXN_CHECKERS);
+    }
+}
+
+#[test]
 fn watch_that_stays_with_a_cut_off_replica_is_caught() {
     for name in ["progress_while_a_node_is_cut_off.txt", "progress_of_primary_backup.txt"] {
         is_caught_by_script(name, InjectedBug::WatchStaysCutOff, &["progress"]);

@@ -96,6 +96,7 @@ scripts! {
     regions_primary_backup,
     regions_survive_drain_and_loss,
     retired_and_power_lost,
+    scans_beside_transfers,
     shards_split_and_merge,
     keys_expire,
     snapshot_outlives_its_sender,

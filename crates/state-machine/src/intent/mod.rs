@@ -34,6 +34,7 @@
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
 //! decides).
 
+mod open;
 mod outcome;
 mod range_locks;
 mod table;

@@ -9,6 +9,7 @@ use atoll_cluster::{
 };
 use atoll_wire::v1 as pb;
 
+use super::barrier;
 use super::encoded;
 use super::expiry::{decode_expiring_range, encode_expiring_page};
 use super::leaderless::{decode_response, encode_response};
@@ -112,6 +113,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::LeaseOwners(owners) => Body::LeaseOwners(quota::encode_owners(owners)),
         ResponseBody::Quota(response) => Body::Quota(quota::encode_response(response)),
         ResponseBody::ValidTokens(valid) => Body::ValidTokens(encoded::encode(|w| valid.encode(w))),
+        ResponseBody::Barrier(parts) => Body::Barrier(barrier::encode_revisions(parts)),
+        ResponseBody::Paused(paused) => Body::Pause(barrier::encode_paused(*paused)),
         ResponseBody::Reserved => Body::Reserve(pb::ReserveResponse {}),
         ResponseBody::WritesDelayed => Body::DelayWrites(pb::DelayWritesResponse {}),
         ResponseBody::Leaderless(response) => Body::Leaderless(encode_response(response)),
@@ -210,6 +213,8 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::LeaseOwners(wire) => ResponseBody::LeaseOwners(quota::decode_owners(wire)),
         Body::Quota(wire) => ResponseBody::Quota(quota::decode_response(wire)),
         Body::ValidTokens(bytes) => encoded::decode_valid_tokens(bytes)?,
+        Body::Barrier(wire) => barrier::decode_revisions(wire),
+        Body::Pause(wire) => barrier::decode_paused(wire)?,
         Body::Reserve(pb::ReserveResponse {}) => ResponseBody::Reserved,
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,
         Body::EncodedReply(bytes) => ResponseBody::Command(encoded::decode_reply(bytes)?),

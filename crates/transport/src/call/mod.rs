@@ -6,6 +6,7 @@
 //! converted back to a time on the receiver's clock.
 
 mod answer;
+mod barrier;
 mod catalog;
 mod controls;
 mod encoded;

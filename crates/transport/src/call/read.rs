@@ -102,8 +102,12 @@ pub(super) fn at_revision(wire: u64) -> Option<Revision> {
 /// Decodes a range request into the query and its consistency level.
 ///
 /// # Errors
-/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for an unknown consistency level.
+/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for an unknown consistency level, and
+/// for a `snapshot` that the caller has not taken out.
 pub fn decode_range(wire: pb::RangeRequest) -> Result<(RangeQuery, Consistency), Failure> {
+    if !wire.snapshot.is_empty() {
+        return Err(malformed("range refused: only Kv.Range and Kv.Scan take a snapshot"));
+    }
     let consistency = consistency((wire.consistency, wire.max_staleness_ms, wire.on_follower))?;
     let query = RangeQuery {
         end: range_end(&wire.start, wire.end),
@@ -135,7 +139,7 @@ pub(super) fn encode_range(query: RangeQuery, consistency: Consistency) -> pb::R
         keys_only: query.keys_only,
         count_only: query.count_only,
         count_total: query.count_total,
-        with_expiry: false,
+        ..Default::default()
     }
 }
 
@@ -150,7 +154,7 @@ pub fn encode_page(page: RangePage, staleness: Duration, shard: ShardId) -> pb::
         revision: page.revision.0,
         staleness_ms: millis(staleness),
         shard: shard.0,
-        newest: 0,
+        ..Default::default()
     }
 }
 

@@ -36,7 +36,7 @@ use super::snapshot::{
     encode_check, encode_delay_writes, encode_keep_history, encode_reserve, encode_revision,
 };
 use super::watch::{decode_watch, encode_watch};
-use super::{encoded, malformed, quota, stream};
+use super::{barrier, encoded, malformed, quota, stream};
 
 /// The maximum and default timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -138,6 +138,9 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::ValidTokens(pb::ValidTokensRequest {}) => RequestBody::ValidTokens,
         Body::AwaitResolved(pb::AwaitResolvedRequest {}) => RequestBody::AwaitResolved,
         Body::NodeHealth(pb::NodeHealthRequest {}) => RequestBody::NodeHealth,
+        Body::Barrier(wire) => barrier::decode_barrier(wire),
+        Body::Pause(wire) => barrier::decode_pause(wire),
+        Body::Resume(wire) => barrier::decode_resume(wire)?,
         Body::Reserve(reserve) => decode_reserve(reserve),
         Body::DelayWrites(delay) => decode_delay_writes(&delay),
         Body::Stream(pb::StreamCall { id, command: wire }) => {
@@ -289,6 +292,9 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::ValidTokens => Body::ValidTokens(pb::ValidTokensRequest {}),
         RequestBody::AwaitResolved => Body::AwaitResolved(pb::AwaitResolvedRequest {}),
         RequestBody::NodeHealth => Body::NodeHealth(pb::NodeHealthRequest {}),
+        RequestBody::Barrier { range } => Body::Barrier(barrier::encode_barrier(range)),
+        RequestBody::Pause(pause) => Body::Pause(barrier::encode_pause(*pause)),
+        RequestBody::Resume(resume) => Body::Resume(barrier::encode_resume(*resume)),
         RequestBody::Reserve(reservation) => encode_reserve(&reservation),
         RequestBody::DelayWrites { time } => encode_delay_writes(time),
         RequestBody::Leaderless(request) => Body::Leaderless(encode_request(request)),

@@ -6,6 +6,7 @@ use atoll_base::{
     ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
     Sequence, ShardId, Term, Time,
 };
+use atoll_cluster::barrier::{Pause, Paused, Resume};
 use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{
     CallerId, ConfirmedMembers, Consistency, FollowerStatus, Include, KeepAliveResponse,
@@ -48,6 +49,14 @@ fn query() -> RangeQuery {
         keys_only: true,
         count_total: true,
         ..RangeQuery::new("a".into(), KeyEnd::Until("b".into()))
+    }
+}
+
+fn open_txn() -> atoll_api::OpenTxn {
+    atoll_api::OpenTxn {
+        txn: atoll_api::TxnId { client: ClientId(7), sequence: Sequence(8) },
+        anchor: atoll_api::PartKey { keyspace: atoll_base::KeyspaceId(3), key: "a".into() },
+        owner: Some(atoll_api::UserHash(4)),
     }
 }
 
@@ -131,6 +140,17 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::LeaseOwners { name: "m".into() },
         RequestBody::Quota(atoll_cluster::quota::QuotaRequest::Exempt),
         RequestBody::DelayWrites { time: Duration::from_millis(20) },
+        RequestBody::Barrier { range: KeyRange { start: "a".into(), end: Some("b".into()) } },
+        RequestBody::Pause(Box::new(Pause {
+            id: 7,
+            range: KeyRange::ALL,
+            time: Duration::from_millis(20),
+        })),
+        RequestBody::Resume(Box::new(Resume {
+            id: 7,
+            applied: (Term(2), LogIndex(9)),
+            commits: vec![(open_txn().txn, Some(atoll_base::Timestamp(5)))],
+        })),
         RequestBody::Reserve(Box::new(Reservation {
             seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },
             attempt: Some(atoll_api::TxnId { client: ClientId(7), sequence: Sequence(8) }),
@@ -413,6 +433,13 @@ fn answers() -> Vec<ResponseBody> {
         ResponseBody::Revision(Revision(8)),
         ResponseBody::HistoryKept { from: Revision(7) },
         ResponseBody::WritesDelayed,
+        ResponseBody::Barrier(vec![(KeyRange::ALL, Revision(8))]),
+        ResponseBody::Paused(Box::new(Paused {
+            applied: (Term(2), LogIndex(9)),
+            held: KeyRange { start: "a".into(), end: Some("b".into()) },
+            intents: vec![open_txn()],
+            decisions: vec![(open_txn(), Some(atoll_base::Timestamp(5)))],
+        })),
         ResponseBody::Reserved,
     ]
     .into_iter()

@@ -28,7 +28,7 @@ const SERVICES: &str = "KV Lease Lock Election Kv Coordination Streams Snapshots
 /// Calls of a session that manage a shard.
 const MANAGING: &str = "transfer members retire scrub load";
 /// Calls of a session for which later writes wait.
-const BLOCKING: &str = "prepare reserve delay_writes";
+const BLOCKING: &str = "prepare reserve delay_writes pause";
 /// Some calls wait for a lock or an event, by design.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Protobuf decoders take 100 levels, and each level of a transaction has two.

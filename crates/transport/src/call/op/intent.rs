@@ -14,11 +14,11 @@ use crate::call::id::{command_id, encode_id};
 use crate::call::lock::{decode_guards, encode_guards};
 use crate::call::malformed;
 
-fn encode_name(txn: TxnId) -> Option<pb::TxnName> {
+pub(in crate::call) fn encode_name(txn: TxnId) -> Option<pb::TxnName> {
     Some(pb::TxnName { client: txn.client.0, sequence: txn.sequence.0 })
 }
 
-fn decode_name(wire: Option<pb::TxnName>) -> Result<TxnId, Failure> {
+pub(in crate::call) fn decode_name(wire: Option<pb::TxnName>) -> Result<TxnId, Failure> {
     match wire {
         Some(pb::TxnName { client, sequence }) if sequence > 0 => {
             Ok(TxnId { client: ClientId(client), sequence: Sequence(sequence) })
@@ -27,11 +27,11 @@ fn decode_name(wire: Option<pb::TxnName>) -> Result<TxnId, Failure> {
     }
 }
 
-fn encode_key(key: PartKey) -> pb::PartKey {
+pub(in crate::call) fn encode_key(key: PartKey) -> pb::PartKey {
     pb::PartKey { keyspace_id: key.keyspace.0, key: key.key }
 }
 
-fn decode_key(wire: pb::PartKey) -> PartKey {
+pub(in crate::call) fn decode_key(wire: pb::PartKey) -> PartKey {
     PartKey { keyspace: KeyspaceId(wire.keyspace_id), key: wire.key }
 }
 
