@@ -33,6 +33,8 @@ pub(crate) struct ScanOptions {
     limit: Option<u64>,
     reverse: bool,
     keys_only: bool,
+    #[pyo3(default)]
+    max_age: Option<Seconds>,
 }
 
 /// The fields of `atoll.Entry`.
@@ -223,11 +225,12 @@ impl Keyspace {
 impl Scan {
     pub(crate) fn new<T>(
         owner: &Owned<T>,
-        ScanOptions { limit, reverse, keys_only }: ScanOptions,
+        ScanOptions { limit, reverse, keys_only, max_age }: ScanOptions,
         start: impl Fn() -> atoll_client::Scan + Send + Sync + 'static,
     ) -> Self {
         Self(owner.with(Arc::new(move || {
             let scan = set(start(), limit, |it, limit| it.limit(limit));
+            let scan = set(scan, max_age, |it, age| it.stale(Some(age.0)));
             let scan = if reverse { scan.descending() } else { scan };
             if keys_only { scan.keys_only() } else { scan }
         })))

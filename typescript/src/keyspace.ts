@@ -117,9 +117,9 @@ export class Keyspace {
     await this.#connection.command(Kv.transact, { parts }, options);
   }
 
-  /** Reads the keys in order. Each page shows another moment; a transaction's scan shows one. */
+  /** Reads the keys in order. In a strict keyspace, they all show the moment at which the iteration begins. */
   async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
-    checkOptions(options, ["limit", "descending", ...CALL]);
+    checkOptions(options, ["limit", "descending", "maxAgeMs", ...CALL]);
     for await (const page of pagesOf(this.#connection, this.name, spanOf(range), options)) {
       for (const kv of page.kvs) {
         await yieldIfDue();

@@ -1,12 +1,15 @@
-import { bytes, integer, rangeOf, type Span } from "./arguments.js";
+import { bytes, integer, milliseconds, rangeOf, type Span } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import type { KeyValue } from "./generated/atoll/v1/atoll.js";
+import { Consistency, type KeyValue } from "./generated/atoll/v1/atoll.js";
 import { Kv } from "./methods.js";
+import type { Duration } from "./time.js";
 
 /** The timeout applies to each page. */
 export interface ScanOptions extends CallOptions {
   limit?: number;
   descending?: boolean;
+  /** Any replica that is no older may respond. Each page then shows another moment, which is quicker under writes. */
+  maxAgeMs?: Duration;
 }
 
 /** All the keys that a span of one shard had at a revision. */
@@ -23,10 +26,15 @@ export async function* pagesOf(
 ): AsyncGenerator<Page> {
   const { descending } = options;
   let limit = integer("limit", options.limit);
+  const maxStalenessMs = milliseconds("maxAgeMs", options.maxAgeMs, 1);
+  const consistency = maxStalenessMs === undefined ? undefined : Consistency.STALE;
+  const fields = { keyspace, descending, consistency, maxStalenessMs, endsAtLimit: true };
   let rest = span;
+  let snapshot: Buffer | undefined;
   while (limit !== 0n && (!rest.end || rest.start.compare(rest.end) < 0)) {
-    const request = { keyspace, ...rangeOf(rest), descending, limit };
-    const { kvs, revision, next } = await connection.read(Kv.range, request, options);
+    const page = await connection.read(Kv.range, { ...fields, ...rangeOf(rest), limit, snapshot }, options);
+    const { kvs, revision, next } = page;
+    snapshot = page.snapshot;
     if (limit !== undefined) limit -= BigInt(kvs.length);
     // A page that reaches the limit says nothing about the keys beyond its last one.
     const last = limit === 0n ? kvs.at(-1)?.key : undefined;

@@ -38,6 +38,21 @@ test("scans and deletes of ranges cross shards", async () => {
   assert.equal((await Array.fromAsync(keys.scan({ prefix: Buffer.of(1, 255) }))).length, 1);
 });
 
+test("a scan shows one moment over its pages and shards", async () => {
+  const keys = await newKeyspace();
+  const names = [...Array.from({ length: 1200 }, (_, index) => `a/${1000 + index}`), "z"];
+  await Promise.all(names.map((name) => keys.put(name, "0")));
+  const ranges = [{}, { prefix: "a/" }];
+  for (const [turn, range] of ranges.entries()) {
+    const values = new Set<string>();
+    for await (const { key, value } of keys.scan(range)) {
+      values.add(String(value));
+      if (String(key) === names[0]) await Promise.all(names.map((name) => keys.put(name, String(turn + 1))));
+    }
+    assert.deepEqual([...values], [String(turn)]);
+  }
+});
+
 test("200 values of 50 kB are scanned and watched, and one of 7 MiB is read", async () => {
   const keys = await newKeyspace();
   await using watch = await keys.watch({});

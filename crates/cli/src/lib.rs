@@ -80,7 +80,7 @@ pub enum Command {
     /// Delete a key or a range of keys
     #[command(visible_alias = "del")]
     Delete(data::DeleteArgs),
-    /// Read a range of keys in order
+    /// Read a range of keys in order, as they are at one moment
     Scan(data::ScanArgs),
     /// List the versions of a key with their times, the newest first
     History(past::HistoryArgs),

@@ -5,7 +5,7 @@ use atoll_api::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
     stream_home,
 };
-use atoll_base::{Failure, Revision};
+use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Bytes, Keys, Keyspace, Previous, ReadOptions, Scan, SessionToken, TxnOutcome};
 use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use super::compat::has_several_keys;
 use super::expiry::{self, expires_at_ms};
+use super::range_snapshot::RangeSnapshot;
 use super::refused_step::{Part, refused_txn};
 use super::request::{guards_of, invalid, keys_of, keyspace_of, mismatch, refused};
 use super::response_size::{shorten_results, split_page};
@@ -37,13 +38,13 @@ impl Services {
         &self,
         keyspace: &Keyspace,
         wire: &pb::RangeRequest,
-    ) -> Result<Scan, Status> {
-        let scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+    ) -> Result<(Scan, Option<RangeSnapshot>), Status> {
+        let (scan, snapshot) = scan_of(keyspace, wire.clone()).await.map_err(refused)?;
         if wire.at_revision != 0 && wire.end.is_some() {
             self.old_clients.on_single_shard_call(keyspace);
         }
         scan.check_revision().await.map_err(refused)?;
-        Ok(scan)
+        Ok((scan, snapshot))
     }
 
     /// Returns the message of a request, and the keyspace that its field `name` selects.
@@ -118,16 +119,30 @@ fn first_key(op: &TxnOp) -> Option<Bytes> {
     compared.or_else(|| op.own_steps().find_map(step))
 }
 
-/// Builds the scan for a request. Its `limit` applies to the whole scan.
-fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
-    scan_with(request, |keys| keyspace.scan(keys))
+/// Builds the scan for a request, and returns the snapshot that it continues. The request's `limit`
+/// applies to the whole scan.
+async fn scan_of(
+    keyspace: &Keyspace,
+    mut request: pb::RangeRequest,
+) -> Result<(Scan, Option<RangeSnapshot>), Failure> {
+    let Some(snapshot) = RangeSnapshot::parse(std::mem::take(&mut request.snapshot))? else {
+        return Ok((scan_with(request, |keys| keyspace.scan(keys))?, None));
+    };
+    if request.at_revision != 0 || request.consistency != 0 {
+        let text = "range refused: at_revision and consistency don't apply with a snapshot";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    let ends_at_limit = request.ends_at_limit && !request.count_only && !request.count_total;
+    let scan = scan_with(request, |keys| keyspace.scan(keys))?;
+    let scan = Box::pin(snapshot.continue_in(scan, keyspace, ends_at_limit)).await?;
+    Ok((scan, Some(snapshot)))
 }
 
 pub(super) fn scan_with(
     request: pb::RangeRequest,
     scan: impl FnOnce(Keys) -> Scan,
 ) -> Result<Scan, Failure> {
-    let with_expiry = request.with_expiry;
+    let (with_expiry, count_total) = (request.with_expiry, request.count_total);
     let (query, consistency) = decode_range(request)?;
     let mut scan = scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
     if query.direction == atoll_client::Direction::Backward {
@@ -138,6 +153,9 @@ pub(super) fn scan_with(
     }
     if let Some(bytes) = query.bytes_max {
         scan = scan.page_bytes(bytes);
+    }
+    if count_total {
+        scan = scan.for_whole_range();
     }
     if with_expiry {
         scan = scan.with_expiry();
@@ -155,14 +173,14 @@ pub(super) fn scan_with(
 }
 
 /// The first page of a scan, with the count of the whole range, and the page's rows that do not fit
-/// into its response. The page's shard is counted at the page's revision.
+/// into its response. The count shows the moment of the page.
 async fn counted_page(
     keyspace: Keyspace,
     scan: &mut Scan,
     request: pb::RangeRequest,
 ) -> Result<Vec<pb::RangeResponse>, Failure> {
     let is_descending = request.descending;
-    let counting = scan_of(keyspace, request)?;
+    let (counting, _) = scan_of(&keyspace, request).await?;
     let mut pages = next_pages(scan, is_descending).await?;
     if let Some(first) = pages.first_mut() {
         first.count = counting.at_revision_of(scan).count().await?;
@@ -289,11 +307,15 @@ impl kv_server::Kv for Services {
 
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        let (count_only, is_descending) = (wire.count_only, wire.descending);
-        let mut scan = match count_only || wire.count_total {
+        let pb::RangeRequest { count_only, count_total, descending: is_descending, .. } = wire;
+        let (mut scan, snapshot) = match count_only || wire.count_total {
             true => self.whole_scan(&keyspace, &wire).await?,
-            false => scan_of(keyspace.clone(), wire.clone()).map_err(refused)?,
+            false => scan_of(&keyspace, wire.clone()).await.map_err(refused)?,
         };
+        if !wire.ends_at_limit {
+            // The limit may be the size of the caller's pages.
+            scan = scan.for_whole_range();
+        }
         if count_only {
             let count = scan.count().await.map_err(refused)?;
             return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
@@ -303,7 +325,18 @@ impl kv_server::Kv for Services {
             false => next_pages(&mut scan, is_descending).await,
         };
         // The caller asks for the other rows again.
-        Ok(Response::new(pages.map_err(refused)?.into_iter().next().unwrap_or_default()))
+        let mut page = pages.map_err(refused)?.into_iter().next().unwrap_or_default();
+        if page.next.is_some()
+            && let Some(snapshot) = snapshot.or_else(|| RangeSnapshot::of(&scan))
+        {
+            page.snapshot = Box::pin(snapshot.pass_on(&scan)).await;
+            // The snapshot of very many shards takes the room of some rows.
+            let total = page.count;
+            if split_page(&mut page).is_some() && count_total {
+                page.count = total;
+            }
+        }
+        Ok(Response::new(page))
     }
 
     async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
@@ -313,7 +346,7 @@ impl kv_server::Kv for Services {
         }
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let is_descending = wire.descending;
-        let mut scan = self.whole_scan(&keyspace, &wire).await?;
+        let (mut scan, _) = self.whole_scan(&keyspace, &wire).await?;
         let first = match wire.count_total {
             true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
             false => Vec::new(),

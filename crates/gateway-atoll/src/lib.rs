@@ -9,6 +9,7 @@ mod diagnostics;
 mod expiry;
 mod jobs;
 mod kv;
+mod range_snapshot;
 mod refused_step;
 mod request;
 mod response_size;

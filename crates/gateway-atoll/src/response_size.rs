@@ -28,7 +28,8 @@ fn fitting_in<T>(bytes_max: usize, items: &[T], bytes_of: impl Fn(&T) -> usize) 
 
 /// Ends a page of a scan where its response is full, and returns the page with the other rows.
 pub(super) fn split_page(page: &mut pb::RangeResponse) -> Option<pb::RangeResponse> {
-    let count = fitting(&page.kvs, Message::encoded_len);
+    let bytes_max = LIST_BYTES_MAX.saturating_sub(page.snapshot.len());
+    let count = fitting_in(bytes_max, &page.kvs, Message::encoded_len);
     if count == page.kvs.len() {
         return None;
     }

@@ -251,9 +251,16 @@ fn decode_calls(frame: ClientFrame) -> Option<Vec<(Call, usize)>> {
     Some(calls)
 }
 
-/// Forwards a request to the leader of the catalog, or to all copies of a lease.
+/// Runs a barrier, or forwards a request to the leader of the catalog or to all copies of a lease.
 async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
     let ShardRequest { origin, id, shard, deadline, .. } = request;
+    if let RequestBody::Barrier { range } = request.body {
+        let left = deadline.since(session.ctx.now());
+        let body = session.client.run_barrier(shard, range, left).await;
+        return drop(
+            answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
+        );
+    }
     if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
         let body = old.visit_copies(request).await;
         return drop(
@@ -352,7 +359,7 @@ impl Session {
         Taken { refused, to_defer }
     }
 
-    /// A catalog read on a node without its replica, or an old client's request for a lease.
+    /// A catalog read on a node without its replica, a barrier, or an old client's request for a lease.
     fn must_forward(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
             && matches!(
@@ -362,6 +369,7 @@ impl Session {
                     | RequestBody::Get { .. }
             )
             && !self.ctx.catalog.is_member()
+            || matches!(request.body, RequestBody::Barrier { .. })
             || self.old_client.as_ref().is_some_and(|old| old.may_have_copies(request))
     }
 
@@ -634,6 +642,9 @@ fn response_bytes(answer: &ShardResponse) -> usize {
         Ok(ResponseBody::Watch(batch)) => batch.events.iter().map(event_bytes).sum(),
         Ok(ResponseBody::Stream(answer)) => stream_bytes(answer),
         Ok(ResponseBody::StreamView(page)) => 1024 + page.cost() as usize,
+        Ok(body @ (ResponseBody::Barrier(_) | ResponseBody::Paused(_))) => {
+            1024 + body.size() as usize
+        }
         Ok(_) => 1024,
         Err(failure) => failure.message.len() + 64,
     }

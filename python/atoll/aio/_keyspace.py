@@ -98,9 +98,14 @@ class Keyspace:
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        max_age: Seconds | None = None,
     ) -> "Scan":
-        """Returns a range in key order. Shards are read at different moments, unlike in a snapshot."""
-        return Scan(self._native.scan((prefix, start, end), dict(limit=limit, reverse=reverse, keys_only=keys_only)))
+        """Returns a range in key order. In a strict keyspace, each iteration shows the moment at which it begins.
+
+        With `max_age`, any replica that is no older may respond, and each shard shows another moment.
+        """
+        options = dict(limit=limit, reverse=reverse, keys_only=keys_only, max_age=max_age)
+        return Scan(self._native.scan((prefix, start, end), options))
 
     def watch(
         self,

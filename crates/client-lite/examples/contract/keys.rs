@@ -137,6 +137,7 @@ pub(crate) fn increment(call: &Call, key: &str, amount: &str) -> Increment {
 
 fn keep_scan(scan: Scan, call: &Call) -> Value {
     let scan = scan.with(call.number("limit"), |it, keys| it.limit(keys));
+    let scan = scan.with(call.seconds("max_age"), |it, age| it.stale(Some(age)));
     let scan = scan.when(call.is("reverse"), |it| it.descending());
     keep("Scan", scan.when(call.is("keys_only"), |it| it.keys_only()))
 }

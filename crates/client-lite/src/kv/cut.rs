@@ -14,6 +14,7 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::keyspace::Keyspace;
 use crate::client::Client;
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::conflicts::ConflictRetries;
@@ -25,7 +26,8 @@ pub(crate) type NamedShard = (String, Descriptor);
 /// The search for one cut. Dropping it ends its delay of writes.
 pub(crate) struct Cut {
     client: Client,
-    keyspaces: BTreeSet<String>,
+    keyspaces: Vec<Keyspace>,
+    keys: Keys,
     shards: Vec<NamedShard>,
     rounds: SnapshotRounds,
     requests: Vec<(usize, RequestBody)>,
@@ -45,12 +47,24 @@ impl Cut {
         if keyspaces.is_empty() {
             return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
         }
-        let shards = client.shards_of(&keyspaces, deadline).await?;
+        let keyspaces = keyspaces.iter().map(|name| client.keyspace(name)).collect();
+        Self::of_keys(client, keyspaces, Keys::all(), deadline).await
+    }
+
+    /// Searches only among the shards that hold these keys.
+    pub(crate) async fn of_keys(
+        client: &Client,
+        keyspaces: Vec<Keyspace>,
+        keys: Keys,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        let shards = shards_with(&keyspaces, &keys, deadline).await?;
         let (rounds, requests) = rounds_of(&shards);
         let (client, retries) = (client.clone(), ConflictRetries::new());
         Ok(Self {
             client,
             keyspaces,
+            keys,
             shards,
             rounds,
             requests,
@@ -58,6 +72,24 @@ impl Cut {
             moved_deadline: None,
             changed: None,
         })
+    }
+
+    /// Takes steps until the cut is found.
+    pub(crate) async fn find(
+        mut self,
+        deadline: Instant,
+    ) -> Result<Vec<(NamedShard, Revision)>, Failure> {
+        loop {
+            if let Some(found) = self.step(async { Ok::<_, Failure>(None) }, deadline).await? {
+                return Ok(found);
+            }
+            if Instant::now() + self.pause() >= deadline {
+                let text = format!("no snapshot within {:?}", self.client.inner().options.timeout);
+                let failure = Failure::new(Code::DeadlineExceeded, text);
+                return Err(self.explained(failure.with_happened(Happened::No)));
+            }
+            self.wait().await;
+        }
     }
 
     /// Sends one request to each shard. Returns the cut once it is found.
@@ -104,7 +136,7 @@ impl Cut {
                 self.release();
                 let deadline = *self.moved_deadline.get_or_insert(deadline);
                 self.retries.pause(&inner, failure, deadline).await?;
-                self.shards = self.client.shards_of(&self.keyspaces, deadline).await?;
+                self.shards = shards_with(&self.keyspaces, &self.keys, deadline).await?;
                 (self.rounds, self.requests) = rounds_of(&self.shards);
             }
             Progress::Failed(failure) => return Err(self.explained(failure).into()),
@@ -163,13 +195,22 @@ impl Client {
         names: &BTreeSet<String>,
         deadline: Instant,
     ) -> Result<Vec<NamedShard>, Failure> {
-        let mut all = Vec::new();
-        for name in names {
-            let shards = self.keyspace(name).shards(&Keys::all(), deadline).await?;
-            all.extend(shards.into_iter().map(|shard| (name.clone(), shard)));
-        }
-        Ok(all)
+        let keyspaces: Vec<_> = names.iter().map(|name| self.keyspace(name)).collect();
+        shards_with(&keyspaces, &Keys::all(), deadline).await
     }
+}
+
+async fn shards_with(
+    keyspaces: &[Keyspace],
+    keys: &Keys,
+    deadline: Instant,
+) -> Result<Vec<NamedShard>, Failure> {
+    let mut all = Vec::new();
+    for keyspace in keyspaces {
+        let shards = keyspace.shards(keys, deadline).await?;
+        all.extend(shards.into_iter().map(|shard| (keyspace.name().to_owned(), shard)));
+    }
+    Ok(all)
 }
 
 fn rounds_of(shards: &[NamedShard]) -> (SnapshotRounds, Vec<(usize, RequestBody)>) {

@@ -67,7 +67,7 @@ impl Keyspace {
         let mut rest = Some(keys);
         while let Some(keys) = rest {
             // A new scan each time: the revision of the last one may be compacted.
-            let mut scan = self.scan(keys.clone()).page_keys(BATCH_KEYS);
+            let mut scan = self.scan(keys.clone()).shard_by_shard().page_keys(BATCH_KEYS);
             scan.next_page().await?;
             rest = scan.remaining().cloned();
             let batch = keys.clip(keys.start(), rest.as_ref().map(Keys::start));

@@ -1,5 +1,6 @@
 //! Keys and values: the keyspace handle, scans, snapshots, watches and expiry.
 
+mod barrier;
 pub(crate) mod batch;
 mod compat;
 pub(crate) mod cut;

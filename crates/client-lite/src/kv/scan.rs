@@ -1,5 +1,7 @@
 //! Reading many keys in order, with bounded memory.
 
+mod moment;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,6 +13,7 @@ use atoll_cluster::{Consistency, Descriptor, RequestBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::moment::Moment;
 use super::expiry_times::ExpiryTimes;
 use super::fan_out::sum_of;
 use super::keyspace::Keyspace;
@@ -25,10 +28,9 @@ const PAGE_KEYS: u64 = 1000;
 
 /// A scan of a range of keys, in key order, across shards.
 ///
-/// Each shard is read at the revision of its first page, so different shards are read at different
-/// times. It holds one page in memory. In a snapshot, and in a cluster with regions, it also reads up
-/// to 16 MiB of small shards ahead, so a later shard may be read up to 5 s before an earlier one.
-/// The keyspace handle's timeout applies per page. All pages come from one keyspace: if that is
+/// In a strict keyspace, all pages show one moment during the request for the first page, unless the
+/// scan is [`stale`](Scan::stale). It holds one page in memory, and up to 16 MiB of small shards that
+/// it reads ahead. The keyspace handle's timeout applies per page. All pages come from one keyspace: if that is
 /// replaced after the first page, the scan fails with `NotFound`.
 ///
 /// ```no_run
@@ -52,6 +54,7 @@ pub struct Scan {
     keys_only: bool,
     pub(crate) consistency: Consistency,
     at: Option<Revision>,
+    moment: Moment,
     /// The range and revision of the most recently read shard, as of its first page.
     pinned: Option<(KeyspaceId, Keys, Revision)>,
     /// The keyspace id and the snapshot to read from.
@@ -100,6 +103,7 @@ impl Keyspace {
             keys_only: false,
             consistency: Consistency::Linearizable,
             at: None,
+            moment: Moment::UpToLimit,
             pinned: None,
             snapshot: None,
             buffer: VecDeque::new(),
@@ -139,10 +143,16 @@ impl Scan {
         self
     }
 
-    /// Uses the same revision as `other` for the shard that `other` read last.
+    /// Reads at the same moment as `other`, as far as `other` has begun to read the keys.
     #[must_use]
     pub fn at_revision_of(mut self, other: &Self) -> Self {
         self.pinned.clone_from(&other.pinned);
+        if let Some((id, _)) = &other.snapshot
+            && self.keyspace.known_id() == Some(*id)
+        {
+            self.keyspace.bound_id = Some(*id);
+            self.snapshot.clone_from(&other.snapshot);
+        }
         self
     }
 
@@ -174,7 +184,8 @@ impl Scan {
         self
     }
 
-    /// Reads from any replica that is at most `age` stale, or without a bound for `None`.
+    /// Reads from any replica that is at most `age` stale, or without a bound for `None`. Unless
+    /// `age` is zero, each shard then shows another moment, which is quicker under writes.
     #[must_use]
     pub fn stale(mut self, age: Option<Duration>) -> Self {
         self.consistency = Consistency::Stale { max: age };
@@ -256,7 +267,7 @@ impl Scan {
         }
         let change = |query: RangeQuery| RangeQuery { limit: Some(limit), ..query };
         let fetched = match self.read_ahead(&rest, limit, deadline).await? {
-            None => self.fetch(&rest, change, deadline).await?,
+            None => self.fetch_at_one_moment(&rest, change, deadline).await?,
             early => early,
         };
         let Some((section, (page, times, staleness))) = fetched else {
@@ -294,7 +305,10 @@ impl Scan {
     /// As [`Scan::next`].
     pub async fn count(mut self) -> Result<u64, Failure> {
         let buffered = self.buffer.len() as u64;
-        self.direction = Direction::Forward;
+        if self.left == Some(0) {
+            self.forget_partial_moment();
+        }
+        (self.direction, self.left) = (Direction::Forward, None);
         let (Some(rest), deadline) = (self.rest.clone(), self.keyspace.deadline()) else {
             return Ok(buffered);
         };
@@ -311,8 +325,11 @@ impl Scan {
         }
     }
 
-    async fn count_shards(&self, rest: &Keys, deadline: Instant) -> Result<u64, Failure> {
+    async fn count_shards(&mut self, rest: &Keys, deadline: Instant) -> Result<u64, Failure> {
         let rests = self.rests(rest, usize::MAX, deadline).await?;
+        if rests.len() > 1 && self.lacks_moment() {
+            self.take_snapshot(rest, deadline).await?;
+        }
         let mut counts = Vec::new();
         for (at, part) in rests.iter().enumerate() {
             let end = rests.get(at + 1).map(Keys::start).or(rest.end());
@@ -326,7 +343,7 @@ impl Scan {
         let mut count = 0;
         while let Some(rest) = self.rest.clone() {
             let change = |query: RangeQuery| RangeQuery { count_only: true, ..query };
-            let fetched = self.fetch(&rest, change, self.keyspace.deadline()).await?;
+            let fetched = self.fetch_at_one_moment(&rest, change, self.keyspace.deadline()).await?;
             let Some((section, (mut page, ..))) = fetched else { break };
             count += page.count;
             page.more = page.uncounted.take();
@@ -369,12 +386,10 @@ impl Scan {
         })
     }
 
-    /// A page that waits would exceed a bound on the staleness. Outside of a snapshot it also changes
-    /// the order in which shards are read, which is worth it only between regions.
+    /// A page that waits would exceed a bound on the staleness. Outside of a snapshot, it would also
+    /// show an earlier moment than the pages before it.
     fn may_read_ahead(&self) -> bool {
-        let map = self.keyspace.inner().map.load();
-        self.consistency == Consistency::Linearizable
-            && (self.snapshot.is_some() || map.catalog.balance().regions().next().is_some())
+        self.consistency == Consistency::Linearizable && self.snapshot.is_some()
     }
 
     /// Requests the first pages of the next shards, and returns that of `rest` if it is usable.

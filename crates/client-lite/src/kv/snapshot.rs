@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{KeyRange, KeyValue};
-use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::Consistency;
 use atoll_cluster::snapshot::keep_history;
 use bytes::Bytes;
@@ -94,18 +94,8 @@ impl Client {
         let deadline = self.default_deadline();
         let names: BTreeSet<String> =
             keyspaces.into_iter().map(|name| name.as_ref().to_owned()).collect();
-        let mut cut = Cut::begin(self, names, deadline).await?;
-        loop {
-            if let Some(found) = cut.step(async { Ok::<_, Failure>(None) }, deadline).await? {
-                return Ok(self.snapshot_at(found));
-            }
-            if Instant::now() + cut.pause() >= deadline {
-                let text = format!("no snapshot within {:?}", self.inner().options.timeout);
-                let failure = Failure::new(Code::DeadlineExceeded, text);
-                return Err(cut.explained(failure.with_happened(Happened::No)));
-            }
-            cut.wait().await;
-        }
+        let cut = Cut::begin(self, names, deadline).await?;
+        Ok(self.snapshot_at(cut.find(deadline).await?))
     }
 
     pub(crate) fn snapshot_at(&self, cut: Vec<(NamedShard, Revision)>) -> Snapshot {
@@ -170,14 +160,16 @@ impl Client {
     }
 
     pub(super) fn hold(&self, parts: Vec<(KeyspaceId, SnapshotPart)>) -> Snapshot {
-        let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
-        Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) }
+        Snapshot {
+            client: self.clone(),
+            held: HistoryPin::new(self.inner(), parts, Duration::ZERO),
+        }
     }
 }
 
 /// Periodically renews the history pins on the shards that currently hold the parts.
-async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
-    let mut ticks = tokio::time::interval(RENEW_EVERY);
+async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>, first_at: Instant) {
+    let mut ticks = tokio::time::interval_at(first_at, RENEW_EVERY);
     loop {
         ticks.tick().await;
         if let Err(failure) = pin(&inner, &parts, Instant::now() + RENEW_EVERY).await {
@@ -206,6 +198,26 @@ async fn pin(
 }
 
 impl HistoryPin {
+    /// Pins the parts from `after` on.
+    pub(super) fn new(
+        inner: &Arc<Inner>,
+        parts: Vec<(KeyspaceId, SnapshotPart)>,
+        after: Duration,
+    ) -> Arc<Self> {
+        let renewing =
+            tokio::spawn(renew(Arc::clone(inner), parts.clone(), Instant::now() + after));
+        Arc::new(Self { parts, renewing })
+    }
+
+    /// Pins the parts once more, now.
+    pub(super) async fn renew(&self, inner: &Inner, deadline: Instant) -> Result<(), Failure> {
+        pin(inner, &self.parts, deadline).await
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = &SnapshotPart> {
+        self.parts.iter().map(|(_, part)| part)
+    }
+
     /// The part of a keyspace that holds a key.
     pub(crate) fn part(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&SnapshotPart> {
         let mut parts = self.parts.iter().filter(|(id, _)| *id == keyspace);
@@ -227,7 +239,7 @@ impl HistoryPin {
 impl Snapshot {
     /// All parts, ordered by keyspace and key. Useful for dividing work.
     pub fn parts(&self) -> impl Iterator<Item = &SnapshotPart> {
-        self.held.parts.iter().map(|(_, part)| part)
+        self.held.parts()
     }
 
     #[cfg(feature = "jobs")]
@@ -244,7 +256,7 @@ impl Snapshot {
         let (inner, deadline) = (self.client.inner(), self.client.default_deadline());
         let mut retries = ConflictRetries::new();
         loop {
-            match pin(inner, &self.held.parts, deadline).await {
+            match self.held.renew(inner, deadline).await {
                 Err(failure) if failure.code == Code::StaleEpoch => {
                     retries.pause(inner, failure, deadline).await?;
                 }

@@ -75,7 +75,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn etcd_locks(&self, keys: Keys) -> Result<EtcdLocks, Failure> {
-        let mut scan = self.scan(keys).keys_only().limit(SEARCHED_KEYS_MAX);
+        let mut scan = self.scan(keys).shard_by_shard().keys_only().limit(SEARCHED_KEYS_MAX);
         let (mut queues, mut count) = (BTreeMap::<Bytes, Vec<_>>::new(), 0);
         while let Some(KeyValue { key, lease, create_revision, .. }) = scan.next().await? {
             count += 1;

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 pub(crate) use atoll_cluster::call::unexpected;
 
+use super::barriers::Barriers;
 use super::bulk::{QuotaWaits, is_waiting_for_rate_quotas};
 use super::first_attempt::FirstAttempt;
 use super::key_order::KeyOrder;
@@ -54,6 +55,7 @@ pub(crate) struct Inner {
     pub(crate) refresh: Notify,
     /// The result of the watcher's last catalog read.
     pub(crate) outcome: watch::Receiver<Outcome>,
+    pub(crate) barriers: Barriers,
     pub(crate) key_order: KeyOrder,
     pub(crate) quota_waits: QuotaWaits,
     pub(crate) lock_keyspaces: LockKeyspaces,
@@ -105,6 +107,7 @@ impl Inner {
             map: ArcSwap::from_pointee(map),
             refresh: Notify::new(),
             outcome,
+            barriers: Barriers::default(),
             key_order: KeyOrder::default(),
             quota_waits: QuotaWaits::default(),
             lock_keyspaces: LockKeyspaces::default(),

@@ -2,6 +2,7 @@
 //!
 //! It imports nothing else of this crate. `call` is the one request loop.
 
+pub(crate) mod barriers;
 pub(crate) mod bulk;
 pub(crate) mod call;
 pub(crate) mod catalog_watcher;

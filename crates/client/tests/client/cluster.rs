@@ -272,7 +272,7 @@ async fn scans_go_through_shards_in_order_in_both_directions() {
 }
 
 #[tokio::test]
-async fn scans_read_ahead_only_in_a_cluster_with_regions() {
+async fn scans_show_one_moment_of_the_shards_that_they_read_ahead() {
     for has_regions in [false, true] {
         let fake = Fake::new(3);
         if has_regions {
@@ -291,7 +291,7 @@ async fn scans_read_ahead_only_in_a_cluster_with_regions() {
         keys.put("u", "new").await.unwrap();
         let rest = scan.collect().await.unwrap();
         assert_eq!(rest.iter().map(|kv| text(&kv.key)).collect::<Vec<_>>(), ["n1", "n2", "u"]);
-        assert_eq!(rest[2].value, if has_regions { "old" } else { "new" });
+        assert_eq!(rest[2].value, "old");
         // The early page of the third shard has more keys than the limit leaves.
         let first = keys.scan(Keys::all()).limit(3).collect().await.unwrap();
         assert_eq!(first.iter().map(|kv| text(&kv.key)).collect::<Vec<_>>(), ["a", "g", "n1"]);

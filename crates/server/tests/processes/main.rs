@@ -81,6 +81,7 @@ mod replacement;
 mod restarts;
 mod s3;
 mod scan;
+mod scan_moment;
 mod serving;
 mod split;
 mod start;

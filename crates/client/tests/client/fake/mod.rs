@@ -16,7 +16,8 @@ use std::time::Duration;
 use atoll_api::refusal::Refusal;
 use atoll_api::{BatchWriter, Command, Event, KeyEnd, KeyRange, LockReply, Op, Reply};
 use atoll_base::{
-    Code, Entry, EntryKind, Failure, LeaseId, NodeId, Revision, ShardId, Term, Time, Timestamp,
+    Code, Entry, EntryKind, Failure, KeyspaceId, LeaseId, NodeId, Revision, ShardId, Term, Time,
+    Timestamp,
 };
 use atoll_client::link::{
     Answers, BoxFuture, Connection, Connector, InProcessNode, Link, LocalLink,
@@ -413,6 +414,10 @@ impl State {
             | RequestBody::Lock { .. }
             | RequestBody::Observe { .. } => self.on_query((node, origin, id), shard_id, body),
             RequestBody::Stream(query) => self.on_stream_query((node, origin, id), shard_id, query),
+            RequestBody::Barrier { range } => {
+                let body = self.barrier(shard.descriptor.keyspace, &range);
+                self.respond(node, origin, id, body);
+            }
             RequestBody::Report => {
                 let held = self.shards.values().filter(|it| it.descriptor.role_of(node).is_some());
                 let replicas = held.map(|it| ReplicaReport {
@@ -430,6 +435,20 @@ impl State {
                 self.respond(node, origin, id, body);
             }
         }
+    }
+
+    /// All shards of the fake stand still while it serves a request.
+    fn barrier(&self, keyspace: KeyspaceId, range: &KeyRange) -> Result<ResponseBody, Failure> {
+        let mut parts = Vec::new();
+        for shard in self.catalog.shards_in(keyspace, &range.start, range.end.as_deref()) {
+            let state_machine = &self.shards[&shard.shard].state_machine;
+            let Some(part) = range.intersection(&shard.range()) else { continue };
+            if !state_machine.intents_in(&part).is_empty() {
+                return Err(Failure::new(Code::Conflict, "a key is locked"));
+            }
+            parts.push((part, state_machine.revision()));
+        }
+        Ok(ResponseBody::Barrier(parts))
     }
 
     fn command(
