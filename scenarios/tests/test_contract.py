@@ -1,10 +1,12 @@
 import asyncio
+import functools
 import tempfile
 from pathlib import Path
 
 import pytest
 from driver.checks import Failed
 from driver.contract import coverage, table
+from driver.contract.layouts import Layout
 from driver.contract.run import Run, check
 from driver.contract.runner import Refused
 
@@ -13,30 +15,42 @@ CASES = table.load()
 
 @pytest.fixture(scope="module")
 def selected(request):
+    """The cases to run, by layout."""
     parameters = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
-    return [it["case"] for it in parameters if "case" in it] or CASES
+    return {layout: [it["case"] for it in parameters if it.get("layout") is layout] for layout in Layout}
 
 
 @pytest.fixture(scope="module")
-def run(binary, runners, selected):
+def run_in(binary, runners, selected):
+    """A function that runs the cases of a layout once, and returns that run."""
     if not runners:
         pytest.skip("no library of this repository is chosen")
-    run = Run(binary, runners)
-    with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(run.run(selected, Path(folder)))
-    return run
+
+    @functools.cache
+    def run_in(layout):
+        run = Run(binary, runners, layout)
+        with tempfile.TemporaryDirectory() as folder:
+            asyncio.run(run.run(selected[layout], Path(folder)))
+        return run
+
+    return run_in
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda it: it.title)
-def test_case(run, runners, case):
+@pytest.mark.parametrize(
+    ("layout", "case"),
+    [pytest.param(layout, it, id=f"{layout}: {it.title}") for layout in Layout for it in CASES if layout.has(it)],
+)
+def test_case(run_in, runners, layout, case):
+    run = run_in(layout)
     errors = {it: run.errors[it, case.title] for it in runners if table.applies(case, it)}
     if any(errors.values()):
         pytest.fail("\n".join(f"{library}: {error}" for library, error in errors.items() if error), pytrace=False)
 
 
-def test_each_call_and_option_is_covered(run, runners, selected):
-    if selected != CASES:
+def test_each_call_and_option_is_covered(run_in, runners, selected):
+    if selected[Layout.TWO_SHARDS] != CASES:
         pytest.skip("only some cases have run")
+    run = run_in(Layout.TWO_SHARDS)
     problems = []
     for library, command in runners.items():
         names = coverage.uncovered(library, command, run.used[library])

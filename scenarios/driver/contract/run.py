@@ -21,6 +21,7 @@ from typing import Any
 from ..checks import Failed
 from ..cluster import reserve_port
 from ..program import environment_for
+from .layouts import Layout, reshaping
 from .proxy import Proxy
 from .runner import STEP_SECONDS, Record, Refused, Runner
 from .table import Case, Step, applies, matches
@@ -37,9 +38,10 @@ class Run:
         used: The calls and options that each library's runners have used.
     """
 
-    def __init__(self, binary: str, commands: dict[str, list[str]]) -> None:
+    def __init__(self, binary: str, commands: dict[str, list[str]], layout: Layout) -> None:
         self._binary = binary
         self._commands = commands
+        self._layout = layout
         self._numbers = itertools.count(1000)
         self.errors: dict[tuple[str, str], str | None] = {}
         self.used: dict[str, set[str]] = {library: set() for library in commands}
@@ -93,7 +95,7 @@ class Run:
         for case in cases:
             began = time.monotonic()
             with ExitStack() as cleanup:
-                scope = self._scope(runner, barrier, cleanup)
+                scope = self._scope(case, runner, barrier, cleanup)
                 self.errors[library, case.title] = None
                 for step in (it for it in case.steps if applies(it, library)):
                     # After a failure, the other libraries still wait for this one at each change of the network.
@@ -106,7 +108,7 @@ class Run:
             self.used[library].update(runner.library.reset())
             print(f"{time.monotonic() - began:5.1f} s {library} {case.title}")
 
-    def _scope(self, runner: Runner, barrier: threading.Barrier, cleanup: ExitStack) -> dict[str, Any]:
+    def _scope(self, case: Case, runner: Runner, barrier: threading.Barrier, cleanup: ExitStack) -> dict[str, Any]:
         """Returns the names that a case can use."""
 
         def connect(**options: Any) -> Any:
@@ -129,7 +131,9 @@ class Run:
 
         name = f"case{next(self._numbers)}"
         db = connect(timeout=STEP_SECONDS)
-        ks = db.create_keyspace(name, split=["m"])
+        ks = db.create_keyspace(name, split=self._layout.split_keys(case))
+        if self._layout is Layout.RESHAPING:
+            cleanup.enter_context(reshaping(case, lambda line: self._reshape(line, name)))
         cleanup.callback(runner.process.send_signal, signal.SIGCONT)
         return {
             "name": name,
@@ -159,6 +163,13 @@ class Run:
         with closing(HTTPConnection("127.0.0.1", self._proxy.node_port, timeout=STEP_SECONDS)) as node:
             node.request("POST", f"/v1/{path}", json.dumps(fields), {"content-type": "application/json"})
             return json.loads(node.getresponse().readline())
+
+    def _reshape(self, line: str, keyspace: str) -> None:
+        command = [self._binary, "keyspace", *line.split(), keyspace, f"--timeout={STEP_SECONDS}s"]
+        done = subprocess.run(command, env=environment_for(self._address), text=True, capture_output=True, check=False)
+        # The case may have dropped or replaced its keyspace.
+        if done.returncode != 0 and "not_found" not in done.stderr:
+            raise Failed(f"{line}: {done.stderr}")
 
     def _cli(self, line: str, keyspace: str) -> str:
         words = line.split()
