@@ -51,7 +51,7 @@ export class Keyspace {
     this.guards = guards;
   }
 
-  /** Returns a handle whose writes are refused once the lock has passed on. */
+  /** Returns a handle whose writes are refused once the lock is lost or released, wherever their keys lie. */
   guardedBy(held: HeldLock): Keyspace {
     return new Keyspace(this.#connection, this.name, [...this.guards, guardOf(held)]);
   }

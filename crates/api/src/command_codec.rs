@@ -17,7 +17,7 @@ use crate::command::{
     PutOp, Relation, TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
-use crate::history_op::{CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES, USE_FORMAT_7_RULES};
+use crate::history_op::{CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES, USE_FORMAT_8_RULES};
 use crate::increment::Increment;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::load_op::{LoadLeaseOp, LoadOp};
@@ -247,7 +247,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode_fields(number, r)?),
         PREPARE..=FORGET | DATED_COMMIT | OUTCOME_FOR => Op::Intent(IntentOp::decode(number, r)?),
-        LIMIT..=MOVE_CHANGES | CORRECT_TIME..=USE_FORMAT_7_RULES => {
+        LIMIT..=MOVE_CHANGES | CORRECT_TIME..=USE_FORMAT_8_RULES => {
             Op::History(HistoryOp::decode(number, r)?)
         }
         RAISE..=SWEEP => Op::Marks(MarkOp::decode_fields(number, r)?),

@@ -14,7 +14,8 @@ const USE_FORMAT_5_RULES: u8 = 90;
 const SET_UNDO_WINDOW: u8 = 91;
 const COMPACT_FOR_ETCD: u8 = 92;
 const USE_FORMAT_6_RULES: u8 = 93;
-pub(crate) const USE_FORMAT_7_RULES: u8 = 94;
+const USE_FORMAT_7_RULES: u8 = 94;
+pub(crate) const USE_FORMAT_8_RULES: u8 = 95;
 
 /// How much history each shard of a keyspace keeps. The oldest history goes as soon as one of the
 /// limits is exceeded. Without any limit, history stays until it is compacted.
@@ -139,6 +140,9 @@ pub enum HistoryOp {
     /// From here on, delays may have 366 days, and the pauses of naks a century. Proposed by the
     /// leader. Since format 7.
     UseFormat7Rules,
+    /// From here on, the shard refuses the guards of locks in other shards. Proposed by the leader.
+    /// Since format 8.
+    UseFormat8Rules,
 }
 
 impl HistoryOp {
@@ -153,6 +157,7 @@ impl HistoryOp {
             Self::CompactForEtcd(_) => COMPACT_FOR_ETCD,
             Self::UseFormat6Rules => USE_FORMAT_6_RULES,
             Self::UseFormat7Rules => USE_FORMAT_7_RULES,
+            Self::UseFormat8Rules => USE_FORMAT_8_RULES,
         }
     }
 
@@ -164,7 +169,8 @@ impl HistoryOp {
             Self::CorrectTime
             | Self::UseFormat5Rules
             | Self::UseFormat6Rules
-            | Self::UseFormat7Rules => w,
+            | Self::UseFormat7Rules
+            | Self::UseFormat8Rules => w,
             Self::SetUndoWindow(window) => w.optional(window.map(millis), Writer::varint),
             Self::CompactForEtcd(revision) => w.varint(revision.0),
         };
@@ -178,6 +184,7 @@ impl HistoryOp {
             USE_FORMAT_5_RULES => Self::UseFormat5Rules,
             USE_FORMAT_6_RULES => Self::UseFormat6Rules,
             USE_FORMAT_7_RULES => Self::UseFormat7Rules,
+            USE_FORMAT_8_RULES => Self::UseFormat8Rules,
             SET_UNDO_WINDOW => Self::SetUndoWindow(
                 r.optional("window", Reader::varint)?.map(Duration::from_millis),
             ),

@@ -159,6 +159,11 @@ refusals! {
     /// A guard's lock is not held with its token.
     LockLost { details: &'a str } = PreconditionFailed, "guard refused: lock {details}"
         => "lock_lost";
+    /// A write has come to a shard with the guard of another shard's lock. A current client has
+    /// missed a split or an upgrade, and divides the write again.
+    LockElsewhere { shard: u64 } = Unsupported,
+        "guard refused: its lock is not in shard {shard}, so the write needs a library of 0.6.0 or \
+         later";
     /// A leaderless keyspace lacks what the request needs.
     Leaderless { lack: &'a str } = Unsupported,
         "{lack}; use a keyspace created with --protocol raft or primary-backup" => "leaderless";
@@ -292,6 +297,13 @@ impl From<Refusal<'_>> for Failure {
 pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
     let details = &format!("{}, token {} given, {known}", guard.lock.escape_ascii(), guard.token);
     Refusal::LockLost { details }.into()
+}
+
+/// Whether a shard has refused a write because the lock of a guard is not its own.
+#[must_use]
+pub fn is_lock_elsewhere(failure: &Failure) -> bool {
+    failure.code == Code::Unsupported
+        && matches!(Refusal::of(failure), Some(Refusal::LockElsewhere { .. }))
 }
 
 /// Returns the refusal in a failure, without what a client has added to its text.

@@ -394,6 +394,13 @@ features! {
         WholeEtcdRanges = "transactions with whole ranges",
         /// Nodes run barriers, by which a scan reads several shards at one moment.
         Barriers = "barriers",
+        /// A commit under an id of its caller stores its results for a repeat.
+        StoredCommitResults = "stored results of commits",
+
+        /// The command that switches a shard to the rules of this format, such as those below.
+        Format8Rules = "upgrades by a leader",
+        /// A shard accepts only the guards of its own locks, and so needs no fencing marks.
+        OwnGuardsOnly = "guards without fencing marks",
     }
 }
 

@@ -71,8 +71,10 @@ bugs! {
     TicketAbortIgnored,
     /// The waiters behind a cancelled request are not granted the lock (LOCK-3).
     CancelGrantsNothing,
-    /// A guarded delete in another shard than the lock's leaves no token behind (LOCK-7).
-    DeleteLeavesNoFloor,
+    /// A shard accepts the guard of a lock that lies in another shard (LOCK-7).
+    ForeignGuardAccepted,
+    /// The shard of a guard's lock takes no part in the guarded transaction (LOCK-7).
+    LockShardLeftOut,
     /// A dead letter that is retried also stays a dead letter.
     RetriedLetterKept,
     /// The rollup of a subject removes the messages of all subjects.

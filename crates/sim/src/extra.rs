@@ -42,8 +42,8 @@ extras! {
     Tickets = "tickets", 15;
     /// Clients share a semaphore or a lock, cancel their waits and proclaim values.
     Semaphores = "semaphores", 10;
-    /// Holders of a lock write the keys of another shard, whose fencing marks are swept.
-    Marks = "marks", 10;
+    /// The holder of a lock puts and deletes keys in any shard, also after its release.
+    GuardedWrites = "guarded-writes", 25;
     /// Dead letters are redriven, retried, cancelled and purged.
     DeadLetters = "dead-letters", 10;
     /// Named jobs are replaced, kept out and cancelled, while workers reject and postpone them.

@@ -32,7 +32,7 @@ pub const TICKETED: u32 = 6_000;
 pub const SEMAPHORE: u32 = 6_001;
 /// The stream that is created again and again.
 pub const RECREATED: u32 = 6_002;
-/// Keys that a lock of another shard guards begin here. The name of the lock follows them.
+/// Keys that a lock of any shard guards begin here. The names of the locks follow them.
 pub const FENCED_FROM: u32 = 6_010;
 /// Names of streams whose dead letters are redriven begin here.
 pub const REDRIVEN_FROM: u32 = 10_000;

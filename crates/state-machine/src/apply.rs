@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::mem::take;
 
+use atoll_api::refusal::is_lock_elsewhere;
 use atoll_api::{BatchReader, Command, CommandId, Event, HistoryOp, IntentOp, Op, Proposer, Reply};
 use atoll_base::{
     Code, Entry, EntryKind, Failure, Feature, LogIndex, Term, Timestamp, injected_bug,
@@ -395,6 +396,7 @@ impl ApplyBatch<'_> {
                     HistoryOp::UseFormat5Rules => drop(self.upgrade_rules(FormatRules::Format5)),
                     HistoryOp::UseFormat6Rules => drop(self.upgrade_rules(FormatRules::Format6)),
                     HistoryOp::UseFormat7Rules => drop(self.upgrade_rules(FormatRules::Format7)),
+                    HistoryOp::UseFormat8Rules => drop(self.upgrade_rules(FormatRules::Format8)),
                     _ => {}
                 }
                 self.kv.history(op)
@@ -412,9 +414,10 @@ impl ApplyBatch<'_> {
     }
 }
 
-/// Whether the command was refused because another shard holds its keys.
+/// Whether the command was refused because another shard holds its keys or the lock of a guard.
 fn is_elsewhere(reply: &Reply) -> bool {
-    matches!(reply, Reply::Failed(failure) if failure.code == Code::StaleEpoch)
+    let Reply::Failed(failure) = reply else { return false };
+    failure.code == Code::StaleEpoch || is_lock_elsewhere(failure)
 }
 
 /// Whether the step bypasses the session table. An outcome writes to that table itself.

@@ -13,6 +13,7 @@ const VERSION_FORMAT_4: u8 = 3;
 const VERSION_FORMAT_5: u8 = 4;
 const VERSION_FORMAT_6: u8 = 5;
 const VERSION_FORMAT_7: u8 = 6;
+const VERSION_FORMAT_8: u8 = 7;
 
 /// The cluster format by whose rules a shard applies commands and stores its changes. Only a
 /// log entry changes it, so replicas of different builds agree. [`Feature`] lists what the rules of
@@ -26,6 +27,7 @@ pub(crate) enum FormatRules {
     Format5,
     Format6,
     Format7,
+    Format8,
 }
 
 /// Monotonic counters, and the number of stored fencing tokens.
@@ -50,6 +52,7 @@ impl FormatRules {
             Self::Format5,
             Self::Format6,
             Self::Format7,
+            Self::Format8,
         ];
         let first = all.into_iter().find(|rules| rules.has(feature));
         first.expect("a format that changes how commands are applied has rules of its own")
@@ -69,6 +72,7 @@ impl FormatRules {
             Self::Format5 => ClusterFormat::V5,
             Self::Format6 => ClusterFormat::V6,
             Self::Format7 => ClusterFormat::V7,
+            Self::Format8 => ClusterFormat::V8,
         }
     }
 }
@@ -88,6 +92,7 @@ impl Counters {
             FormatRules::Format5 => VERSION_FORMAT_5,
             FormatRules::Format6 => VERSION_FORMAT_6,
             FormatRules::Format7 => VERSION_FORMAT_7,
+            FormatRules::Format8 => VERSION_FORMAT_8,
         });
         w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
@@ -102,6 +107,7 @@ impl Counters {
             VERSION_FORMAT_5 => FormatRules::Format5,
             VERSION_FORMAT_6 => FormatRules::Format6,
             VERSION_FORMAT_7 => FormatRules::Format7,
+            VERSION_FORMAT_8 => FormatRules::Format8,
             other => return Err(unknown("counters version", other)),
         };
         let counters = Self {

@@ -1,6 +1,6 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
-use atoll_api::refusal::lock_lost;
+use atoll_api::refusal::{Refusal, lock_lost};
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
     LockRequestState, Op, Reply, StepTarget, Target, Token, TxnOp, ValidTokens,
@@ -120,6 +120,14 @@ impl ApplyBatch<'_> {
         if count > max {
             let text = format!("command has {count} guards, limit is {max}");
             return Ok(Some(Failure::new(Code::TooLarge, text)));
+        }
+        if self.kv.counters.rules.has(Feature::OwnGuardsOnly)
+            && !guards.iter().all(|guard| self.is_home(guard))
+            && !injected_bug!(ForeignGuardAccepted)
+        {
+            // This is decided here, because a split may follow the admission of the write.
+            atoll_base::cov_mark!("a guard came to another shard than its lock's");
+            return Ok(Some(Refusal::LockElsewhere { shard: self.kv.scope.shard.0 }.into()));
         }
         let has_budget = self.kv.counters.rules.has(Feature::WorkBudgets);
         // One range has no more marks than the shard may have.

@@ -70,8 +70,13 @@ impl StateMachine {
     /// Whether this shard has recorded that its cluster has a later format than `format`.
     #[must_use]
     pub fn has_rules_beyond(&self, format: ClusterFormat) -> bool {
-        let recorded_by_all =
-            [ClusterFormat::V4, ClusterFormat::V5, ClusterFormat::V6, ClusterFormat::V7];
+        let recorded_by_all = [
+            ClusterFormat::V4,
+            ClusterFormat::V5,
+            ClusterFormat::V6,
+            ClusterFormat::V7,
+            ClusterFormat::V8,
+        ];
         recorded_by_all.into_iter().any(|it| format < it && self.rules_to_propose(it).is_none())
     }
 
@@ -79,7 +84,10 @@ impl StateMachine {
     #[must_use]
     pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {
         let (rules, op) = match format {
-            _ if format >= ClusterFormat::V7 => {
+            _ if format >= ClusterFormat::V8 => {
+                (FormatRules::Format8, Op::History(atoll_api::HistoryOp::UseFormat8Rules))
+            }
+            ClusterFormat::V7 => {
                 (FormatRules::Format7, Op::History(atoll_api::HistoryOp::UseFormat7Rules))
             }
             ClusterFormat::V6 => {

@@ -33,10 +33,9 @@ class Keyspace:
         return self._derive(self._native.with_timeout(timeout))
 
     def guarded_by(self, held: HeldLock) -> "Keyspace":
-        """Returns the keyspace with fenced writes, which raise PreconditionFailed if `held` is out of date.
+        """Returns the keyspace with guarded writes, which raise PreconditionFailed once `held` is lost or released.
 
-        In the lock's shard, and in a transaction, the lock must still be held. In other shards a write is refused
-        once a later holder has written the key. A publish or an ack on its streams always needs the lock.
+        That holds for keys in any shard, and for publishes and acks on its streams.
         """
         return self._derive(self._native.guarded_by(native_lock(held)), held)
 

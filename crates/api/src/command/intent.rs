@@ -49,6 +49,9 @@ pub struct CommitOnceOp {
     pub request: CommandId,
     /// The outcome to store for the request: whether the caller's conditions held.
     pub succeeded: bool,
+    /// Whether the results of `part` are stored with the outcome, as a [`Reply::Txn`](crate::Reply).
+    /// Only for a request whose steps are all in `part`. Since format 8.
+    pub stores_results: bool,
     /// A key of this shard, the same in all attempts.
     pub anchor: PartKey,
     /// The parts that are prepared.

@@ -18,6 +18,8 @@ pub(crate) const OUTCOME_FOR: u8 = 144;
 
 /// The bit of a flag's byte which says that a time follows.
 const HAS_TIME: u8 = 2;
+/// The bit for [`crate::CommitOnceOp::stores_results`].
+const STORES_RESULTS: u8 = 8;
 
 pub(crate) fn encode_dated_flag(flag: bool, time: Option<Timestamp>, w: &mut Writer) {
     encode_dated_flags(flag.into(), time, w);
@@ -78,7 +80,8 @@ impl crate::CommitOnceOp {
     /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         super::encode_id(&self.request, w);
-        let flags = u8::from(self.succeeded) | super::checksum_flag(&self.request);
+        let results = if self.stores_results { STORES_RESULTS } else { 0 };
+        let flags = u8::from(self.succeeded) | super::checksum_flag(&self.request) | results;
         encode_dated_flags(flags, self.after, w);
         super::encode_checksum(&self.request, w);
         self.anchor.encode(w);
@@ -88,10 +91,12 @@ impl crate::CommitOnceOp {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let request = super::decode_id(r)?;
-        let (flags, after) = decode_dated_flags("succeeded", 1 | super::WITH_CHECKSUM, r)?;
+        let known = 1 | super::WITH_CHECKSUM | STORES_RESULTS;
+        let (flags, after) = decode_dated_flags("succeeded", known, r)?;
         Ok(Self {
             request: super::with_checksum(request, flags, r)?,
             succeeded: flags & 1 != 0,
+            stores_results: flags & STORES_RESULTS != 0,
             after,
             anchor: PartKey::decode(r)?,
             intents: r.list("part keys", PartKey::decode)?,

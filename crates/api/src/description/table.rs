@@ -320,8 +320,6 @@ impl<'a> Description<'a> {
         Self {
             family: "guards",
             guards: &guarded.guards,
-            // The exceptions for acks do not hold under a guard.
-            space: if write.space == Space::Frees { Space::Grows } else { write.space },
             waits: Waits::ForDelayAndLocks,
             is_allowed_leaderless: false,
             ..write
@@ -342,10 +340,14 @@ impl<'a> Description<'a> {
                 partition_right: Right::Write,
                 guards,
                 extension: newer_steps(part),
-                space: if guards.is_empty() && ack_count(part) > 0 {
-                    Space::Frees
-                } else {
-                    Space::Grows
+                space: match part {
+                    _ if ack_count(part) > 0 => Space::Frees,
+                    // A guarded delete must pass a full disk, also if its lock is in another shard.
+                    _ if matches!(op, IntentOp::Commit { .. }) && only_deletes(part) => {
+                        Space::DeletesKeys
+                    }
+                    _ if !guards.is_empty() && *part == TxnOp::default() => Space::DeletesKeys,
+                    _ => Space::Grows,
                 },
                 ..step(Target::Part(part), key)
             },
@@ -371,8 +373,7 @@ impl<'a> Description<'a> {
     fn commit_once(commit: &'a CommitOnceOp) -> Self {
         let is_alone = commit.intents.is_empty();
         let space = match &commit.part {
-            part if is_alone && only_deletes(part) => Space::DeletesKeys,
-            _ if !commit.guards.is_empty() => Space::Grows,
+            part if only_deletes(part) => Space::DeletesKeys,
             part if ack_count(part) > 0 => Space::Frees,
             // All its steps are prepared, such as an ack in a partition.
             part if !is_alone && *part == TxnOp::default() => Space::Frees,
@@ -380,7 +381,10 @@ impl<'a> Description<'a> {
         };
         Self {
             feature: Some(Feature::CrossShardTransactions),
-            extension: newer_steps(&commit.part).or(Some(Feature::CommitOnce)),
+            extension: match commit.stores_results {
+                true => Some(Feature::StoredCommitResults),
+                false => newer_steps(&commit.part).or(Some(Feature::CommitOnce)),
+            },
             space,
             // Without prepared parts, it would outrun a snapshot if it did not wait.
             waits: if is_alone { Waits::ForDelay } else { Waits::Never },
@@ -640,6 +644,7 @@ impl HistoryOp {
             Self::UseFormat5Rules => Description::by_leader(Feature::Format5Rules, LEADER_EXPIRES),
             Self::UseFormat6Rules => Description::by_leader(Feature::Format6Rules, LEADER_EXPIRES),
             Self::UseFormat7Rules => Description::by_leader(Feature::Format7Rules, LEADER_EXPIRES),
+            Self::UseFormat8Rules => Description::by_leader(Feature::Format8Rules, LEADER_EXPIRES),
         }
     }
 }

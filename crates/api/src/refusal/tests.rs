@@ -55,6 +55,12 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         ),
         (LockLost { details: name }, PreconditionFailed, "guard refused: lock NAME"),
         (
+            LockElsewhere { shard: 3 },
+            Unsupported,
+            "guard refused: its lock is not in shard 3, so the write needs a library of 0.6.0 or \
+             later",
+        ),
+        (
             Leaderless { lack: name },
             Unsupported,
             "NAME; use a keyspace created with --protocol raft or primary-backup",
@@ -240,8 +246,9 @@ fn the_names_under_which_refusals_are_sent_stay() {
     let names: Vec<_> = released("").iter().map(|it| it.0.encode().remove(0)).collect();
     let sent = "KeyNotFound DuplicateKey OutOfBounds Overflow NotANumber IdReused \
         ExpiryNeedsUpgrade DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
-        Leaderless StreamNotFound StreamFull StreamBlocked MessageLost StreamHasPartitions \
-        ConsumerNotFound TooManyConsumers OtherStreamExpected UserNameEmpty UserExists \
+        LockElsewhere Leaderless StreamNotFound StreamFull StreamBlocked MessageLost \
+        StreamHasPartitions ConsumerNotFound TooManyConsumers OtherStreamExpected \
+        UserNameEmpty UserExists \
         UserNotFound RoleNameEmpty RoleExists RoleNotFound RoleNotGranted PermissionNotGranted \
         NoRootUser NoRootRole RootRequired ReservedKeyspace EmptyPermission InvalidImport \
         AuthNotEnabled LoginFailed CertificateRequired InvalidToken ByteQuota HistoryQuota \

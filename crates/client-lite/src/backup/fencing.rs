@@ -1,4 +1,5 @@
-//! Makes restored keyspaces refuse the tokens of former holders of locks in other shards.
+//! Makes restored keyspaces refuse the tokens of former holders of locks in other shards. Only
+//! formats that accept such guards need this.
 //!
 //! A backup does not have the tokens that wrote each key, and they would be outdated. Instead, each
 //! restored shard learns the smallest tokens that are still valid, as in a sweep of fencing marks.
@@ -23,7 +24,8 @@ pub(super) async fn refuse_old_tokens(
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
     let mut all = client.keyspaces().await?;
-    if !client.catalog().format().has(Feature::MarkSweeps) {
+    let format = client.catalog().format();
+    if !format.has(Feature::MarkSweeps) || format.has(Feature::OwnGuardsOnly) {
         return Ok(());
     }
     all.retain(|it| !it.keyspace.protocol.is_hashed());

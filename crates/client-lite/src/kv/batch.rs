@@ -175,7 +175,7 @@ fn commit_part(
         let keys = Keys::between(first, successor(&last));
         let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
         let dest = Where::Keys { keyspace: keyspace.target(), keys: &keys };
-        let failure = match keyspace.inner().command(dest, op, deadline).await {
+        let failure = match keyspace.write(dest, op, deadline).await {
             Err(failure) if failure.code == Code::StaleEpoch && then.len() > 1 => failure,
             // An earlier attempt was applied, and its reply is not needed.
             Err(failure) if failure.code == Code::ReplyForgotten => return Ok(()),

@@ -45,8 +45,7 @@ impl Keyspace {
     pub async fn apply(&self, op: Op) -> Result<Reply, Failure> {
         let dest = Where::Key { keyspace: self.target(), key: &FIRST };
         let op = self.guard_any(op).await?;
-        let Applied { reply, .. } =
-            self.inner().command(dest, self.with_owner(op), self.deadline()).await?;
+        let Applied { reply, .. } = self.write(dest, self.with_owner(op), self.deadline()).await?;
         Ok(reply)
     }
 }

@@ -198,13 +198,12 @@ impl Keyspace {
     /// Makes every put, delete, transaction, batch, publish and ack through this handle conditional on
     /// the lock being held with this fencing token. The server checks it. All added guards must hold.
     ///
-    /// Other changes of streams and settings check the lock just before their request. So does an
-    /// acknowledgement while the disk or the quota is full. Reads, naks,
+    /// Other changes of streams and settings check the lock just before their request. Reads, naks,
     /// leases and other locks need no guard.
     ///
     /// A failed guard returns `PreconditionFailed` with the lock, the given token and the known
-    /// state. A lock with several holders should only guard keys in its own shard: elsewhere the
-    /// highest token fences out the other holders.
+    /// state. If the lock is in another shard than the keys, the write is a transaction over both
+    /// shards, and has the cost and the limits of one.
     #[must_use]
     pub fn guarded_by(mut self, guard: Guard) -> Self {
         self.guards = self.guards.iter().cloned().chain([guard]).collect();
@@ -572,7 +571,28 @@ impl Keyspace {
             op @ Op::Lock(_) => self.with_owner(op),
             op => self.guard_any(op).await?,
         };
-        Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
+        match (id, op) {
+            (Some(id), Op::Guarded(write)) => {
+                self.write_guarded_once(key, id, write).await.map_err(|it| it.0)
+            }
+            (None, op) => Ok(self.write(dest, op, self.deadline()).await?.reply),
+            (id, op) => {
+                Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
+            }
+        }
+    }
+
+    /// Executes a write exactly once. It may have guards, whose locks may be in any shard.
+    pub(crate) async fn write(
+        &self,
+        dest: Where<'_>,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<Applied, Failure> {
+        match op {
+            Op::Guarded(write) => self.write_guarded(dest, write, deadline).await,
+            op => self.inner().command(dest, op, deadline).await,
+        }
     }
 
     pub(crate) async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {

@@ -324,18 +324,17 @@ impl Rewind {
                 Where::Keys { keyspace: keyspace.target(), keys: &keys.clip(keys.start(), end) };
             // Checked before the write, which may wait long for a rate quota.
             let is_late = tokio::time::Instant::now() >= deadline;
-            let results =
-                match keyspace.inner().command(dest, op, deadline).await.map(|it| it.reply) {
-                    Ok(Reply::Txn { results, .. }) => results,
-                    Ok(other) => return Err(unexpected("a transaction", &other)),
-                    // An earlier attempt was applied, and the conditions make a repeat harmless.
-                    Err(failure) if failure.code == Code::ReplyForgotten => Vec::new(),
-                    // The shard was split meanwhile.
-                    Err(failure) if failure.code == Code::StaleEpoch && !is_late => {
-                        continue;
-                    }
-                    Err(failure) => return Err(failure),
-                };
+            let results = match keyspace.write(dest, op, deadline).await.map(|it| it.reply) {
+                Ok(Reply::Txn { results, .. }) => results,
+                Ok(other) => return Err(unexpected("a transaction", &other)),
+                // An earlier attempt was applied, and the conditions make a repeat harmless.
+                Err(failure) if failure.code == Code::ReplyForgotten => Vec::new(),
+                // The shard was split meanwhile.
+                Err(failure) if failure.code == Code::StaleEpoch && !is_late => {
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
             let is_written =
                 |at| !matches!(results.get(at), Some(TxnResult::Txn { succeeded: false, .. }));
             done.extend(batch.drain(..count).enumerate().map(|(at, undo)| (undo, is_written(at))));

@@ -206,6 +206,13 @@ impl Inner {
         Err(Refused(Refusal::LockLost { details }.into(), Some(Place::Guard(at))))
     }
 
+    /// Whether a shard has the locks of all these guards, by the client's map.
+    pub(crate) fn has_locks_in(&self, shard: ShardId, guards: &[Guard]) -> bool {
+        let map = self.map.load();
+        let home = |guard: &Guard| map.find_in(guard.keyspace, &guard.lock).ok().map(|it| it.shard);
+        guards.iter().all(|guard| home(guard) == Some(shard))
+    }
+
     /// Sends a read or another idempotent request, with retries.
     pub(crate) async fn read(
         &self,

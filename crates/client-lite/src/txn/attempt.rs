@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, StreamStep, TxnStep};
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Retry, ShardId};
+use atoll_api::{
+    Command, CommandId, Guard, GuardedOp, Op, PartKey, Refused, Reply, StreamStep, TxnStep,
+};
+use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
-use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
 use super::routing::has_unrouted_publish;
@@ -27,6 +29,7 @@ impl Inner {
         plan: &Plan,
         terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
+        self.locate_locks(&plan.guards, terms.deadline).await?;
         // A repeat of the caller's id must find its first outcome instead.
         if terms.once.is_none()
             && let Err(Refused(failure, place)) = self.check_guards(&plan.guards)
@@ -69,6 +72,22 @@ impl Inner {
         outcome
     }
 
+    /// Refreshes the map if it lacks the shard of a lock, whose keyspace may be newer than the map.
+    async fn locate_locks(&self, guards: &[Guard], deadline: Instant) -> Result<(), Failure> {
+        for guard in guards {
+            if self.map.load().catalog.has_dropped(guard.keyspace) {
+                continue;
+            }
+            let home = PartKey { keyspace: guard.keyspace, key: guard.lock.clone() };
+            match self.locate(Where::Part(&home), deadline).await {
+                // The check of the guards tells whether the keyspace was dropped.
+                Ok(_) | Err(Failure { code: Code::NotFound, .. }) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(())
+    }
+
     /// A full byte quota admits named jobs that add nothing.
     async fn attempt_within_quota(
         self: &Arc<Self>,
@@ -94,13 +113,13 @@ impl Inner {
         let (division, has_regions) = {
             let map = self.map.load();
             let find = |keyspace, key: &[u8]| map.find_strict(keyspace, key);
-            let with_locks =
-                terms.needs_held_locks && map.catalog.format().has(Feature::CrossShardTransactions);
-            let division = match once {
+            let mut division = match once {
                 Some((_, anchor)) => plan.divide_at(anchor, find),
-                None if with_locks => divide_with_locks(plan, find),
                 None => plan.divide(find),
             };
+            if let Ok(Division::Several(parts)) = &mut division {
+                plan.add_foreign_guards(parts, map.catalog.format());
+            }
             (division, map.has_regions)
         };
         if has_regions
@@ -263,24 +282,6 @@ fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {
             Ok(Outcome::Done { shard, revision, succeeded, results })
         }
         other => Err(unexpected("a transaction", &other)),
-    }
-}
-
-/// As [`Plan::divide`], but the shards of the guards' locks always take part.
-fn divide_with_locks<'d>(
-    plan: &Plan,
-    find: impl Fn(KeyspaceId, &[u8]) -> Result<&'d Descriptor, Failure>,
-) -> Result<Division, Failure> {
-    let division = plan.divide(&find)?;
-    let key = match &division {
-        Division::One { key, .. } if !plan.guards.is_empty() => key,
-        _ => return Ok(division),
-    };
-    match plan.divide_at(key, find) {
-        Ok(Division::Several(parts)) if parts.len() == 1 => Ok(division),
-        // Released programs may do what only a transaction within one shard can.
-        Err(failure) if matches!(failure.code, Code::TooLarge | Code::Unsupported) => Ok(division),
-        divided => divided,
     }
 }
 

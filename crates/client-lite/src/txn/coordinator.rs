@@ -17,11 +17,12 @@ use tokio::time::Instant;
 use super::terms::Terms;
 use super::ticket::with_ticket;
 use crate::client::Client;
+use crate::rpc::bulk::{is_waiting_for_rate_quotas, wait_for_rate_quotas};
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::outcome::name_user;
 
 /// Time allowed to finish a decided transaction. After that, the nodes finish it.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a drop waits for recovery. A keyspace that is unavailable must still be droppable.
 const DROP_WAIT: Duration = Duration::from_secs(5);
 
@@ -30,7 +31,7 @@ impl Inner {
     pub(crate) async fn attempt_txn(
         self: &Arc<Self>,
         parts: Vec<Part>,
-        Terms { selected, user, once, priority, deadline, .. }: Terms<'_>,
+        Terms { selected, user, once, stores_results, priority, deadline, .. }: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         let anchor = self.locate(Where::Part(&parts[0].key), deadline).await?;
         if anchor.shard != parts[0].shard {
@@ -44,12 +45,15 @@ impl Inner {
         }
         let (caller, outcome) = oneshot::channel();
         let (open, request) = (Open::new(self), once.map(|(id, _)| id));
-        tokio::spawn(atoll_client_connection::observer::inherited(async move {
+        let commit = Box::pin(async move {
             let (inner, anchor) = (&open.inner, parts[0].key.clone());
             let format = inner.map.load().catalog.format();
             let mut coordinator = Coordinator::commit(id_guard.id, parts).in_format(format);
             if let Some(request) = request {
                 coordinator = coordinator.once(request, selected.unwrap_or(true));
+            }
+            if stores_results {
+                coordinator = coordinator.storing_results(format);
             }
             if let Some(outcome) = inner.coordinate(&mut coordinator, deadline).await {
                 // The caller may have been cancelled.
@@ -57,6 +61,10 @@ impl Inner {
             }
             inner.coordinate(&mut coordinator, deadline).await;
             drop(open);
+        });
+        let is_bulk = is_waiting_for_rate_quotas();
+        tokio::spawn(atoll_client_connection::observer::inherited(async move {
+            if is_bulk { wait_for_rate_quotas(commit).await } else { commit.await }
         }));
         outcome.await.map_err(|_| {
             let text = "the runtime ended while a transaction was being committed";
@@ -87,7 +95,7 @@ impl Inner {
     }
 
     /// Runs the calls concurrently.
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         coordinator: &mut Coordinator,
         requests: Vec<Request>,
@@ -107,12 +115,12 @@ impl Inner {
 }
 
 /// Counts a transaction as unfinished until dropped.
-struct Open {
-    inner: Arc<Inner>,
+pub(super) struct Open {
+    pub(super) inner: Arc<Inner>,
 }
 
 impl Open {
-    fn new(inner: &Arc<Inner>) -> Self {
+    pub(super) fn new(inner: &Arc<Inner>) -> Self {
         inner.transactions.send_modify(|open| *open += 1);
         Self { inner: Arc::clone(inner) }
     }

@@ -1,6 +1,7 @@
 //! Guards for commands that have no field for them.
 
 use atoll_api::queue_op::QueueOp;
+use atoll_api::refusal::is_lock_elsewhere;
 use atoll_api::{
     Command, DeleteOp, Guard, GuardedOp, KeyEnd, NewMessage, Op, PartKey, StreamOp, StreamReply,
     StreamStep, TxnOp, TxnResult, TxnStep,
@@ -36,7 +37,14 @@ impl Keyspace {
         let txn = TxnOp { otherwise: Vec::from_iter(step), ..TxnOp::default() };
         let op = GuardedOp { guards: vec![guard.clone()], op: Box::new(Op::Txn(txn)) };
         let command = Command::anonymous(Op::Guarded(op));
-        self.inner().execute(Where::Part(&home), command, self.deadline()).await.map(drop)
+        let deadline = self.deadline();
+        loop {
+            match self.inner().execute(Where::Part(&home), command.clone(), deadline).await {
+                // A split has followed its admission. The next attempt finds the lock's new shard.
+                Err(failure) if is_lock_elsewhere(&failure) => {}
+                done => return done.map(drop),
+            }
+        }
     }
 
     /// Applies a publish, an ack or a rejection as a guarded transaction. `None` means that the caller may send
@@ -78,13 +86,7 @@ impl Keyspace {
 
     async fn settle_guarded(&self, step: StreamStep) -> Result<Option<StreamReply>, Failure> {
         let txn = TxnOp { then: vec![TxnStep::Stream(step)], ..TxnOp::default() };
-        match self.transact_op(txn).await {
-            // A full disk takes only plain acks, and they are how a queue frees space.
-            Err(failure) if failure.code == Code::DiskFull && failure.happened == Happened::No => {
-                self.confirm_guards().await.map(|()| None)
-            }
-            other => other.map(|_| Some(StreamReply::Done)),
-        }
+        self.transact_op(txn).await.map(|_| Some(StreamReply::Done))
     }
 
     async fn publish_guarded(

@@ -5,6 +5,8 @@ mod changes;
 mod contention;
 pub(crate) mod coordinator;
 mod delegate;
+mod guarded_group;
+mod guarded_write;
 mod guards;
 mod increment;
 pub(crate) mod once;
@@ -166,7 +168,11 @@ impl Keyspace {
         id: CommandId,
         key: &Bytes,
     ) -> Result<Reply, Refused> {
-        let body = RequestBody::Command(Command { id: Some(id), op: self.guard(Op::Txn(op)) });
+        let op = match self.guard(Op::Txn(op)) {
+            Op::Guarded(write) => return self.write_guarded_once(key, id, write).await,
+            op => op,
+        };
+        let body = RequestBody::Command(Command { id: Some(id), op });
         let dest = Where::Key { keyspace: self.target(), key };
         let mut call = Call::of(&body);
         match self.inner().run(&mut call, dest, self.deadline(), |_| body.clone()).await {

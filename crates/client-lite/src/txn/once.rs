@@ -48,11 +48,25 @@ impl Keyspace {
         let (anchor, deadline) = (plan.anchor()?, self.deadline());
         let (user, once) = (self.user.as_deref(), Some((id, &anchor)));
         let terms = Terms { user, once, tries, ..Terms::until(deadline) };
-        let Refused(failure, place) = match self.inner().decide(plan, terms).await {
+        let refused = match self.inner().decide(plan, terms).await {
             Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
             Err(refused) => refused,
         };
-        let ticket = TxnTicket::new(self.inner(), id.into(), &anchor, None);
+        let recorded = self.inner().recorded(plan, (id, &anchor), deadline);
+        let txn = self.earlier_outcome(plan, (id, &anchor), refused, recorded).await?;
+        Ok(OnceResponse { txn, is_repeated: true })
+    }
+
+    /// After an attempt for the caller's id has failed: what an earlier one has recorded, or else
+    /// the failure to report. `recorded` asks the anchor, and aborts the id if it has no outcome.
+    pub(super) async fn earlier_outcome<T>(
+        &self,
+        plan: &Plan,
+        (id, anchor): (CommandId, &PartKey),
+        Refused(failure, place): Refused,
+        recorded: impl Future<Output = Result<Option<T>, Failure>>,
+    ) -> Result<T, Refused> {
+        let ticket = TxnTicket::new(self.inner(), id.into(), anchor, None);
         let is_refusal = failure.happened == Happened::No;
         // As in all calls with an id, a quota refuses only this copy of the request.
         if is_refusal && let Some(Refusal::RateQuota { .. }) = Refusal::of(&failure) {
@@ -63,8 +77,8 @@ impl Keyspace {
         if is_refusal && failure.retry != Retry::Never {
             return Err(ticket.attach(Failure::new(Code::Indeterminate, failure.message)).into());
         }
-        let failure = match self.inner().recorded(plan, (id, &anchor), deadline).await {
-            Ok(Some(txn)) => return Ok(OnceResponse { txn, is_repeated: true }),
+        let failure = match recorded.await {
+            Ok(Some(outcome)) => return Ok(outcome),
             Ok(None) if !is_refusal || failure.code == Code::AlreadyExists => aborted(),
             Ok(None) => {
                 self.inner().check_guards(&plan.guards)?;

@@ -17,12 +17,12 @@ pub(crate) struct Terms<'a> {
     pub(crate) needs_results: bool,
     /// Whether a node in another region may coordinate it.
     pub(crate) may_delegate: bool,
-    /// Whether the shards of the guards' locks take part, even if all keys are in one other shard.
-    pub(crate) needs_held_locks: bool,
     /// The user of a gateway.
     pub(crate) user: Option<&'a str>,
     /// The caller's id, and the key whose shard records its outcome.
     pub(crate) once: Option<(CommandId, &'a PartKey)>,
+    /// Whether that shard records the results too.
+    pub(crate) stores_results: bool,
     /// Set if the attempt reserves its keys first.
     pub(crate) priority: Option<&'a Priority>,
     /// The earlier tries of a gateway's caller.
@@ -38,9 +38,9 @@ impl Terms<'_> {
             selected: None,
             needs_results: true,
             may_delegate: true,
-            needs_held_locks: false,
             user: None,
             once: None,
+            stores_results: false,
             priority: None,
             tries: None,
             partitions: None,

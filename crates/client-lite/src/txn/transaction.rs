@@ -136,7 +136,7 @@ impl Client {
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
         let chosen = ChosenPartitions::default();
         let partitions = publications.iter().any(Publication::is_awaited).then_some(&chosen);
-        let terms = Terms { partitions, needs_held_locks: true, ..terms };
+        let terms = Terms { partitions, ..terms };
         let attempt = self.commit_plan(&plan, terms).await?;
         if let Ok(results) = &attempt {
             settled.iter().for_each(|it| it.mark_settled());

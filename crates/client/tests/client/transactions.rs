@@ -547,3 +547,23 @@ async fn users_of_a_gateway_share_no_client_id() {
         assert!(own != ann && own != bob && ann != bob && ann == again, "{ids:?}");
     }
 }
+
+#[tokio::test]
+async fn former_holder_is_refused_in_another_shard_also_before_an_upgrade() {
+    for format in [7, 8] {
+        let (fake, _) = cluster().await;
+        fake.set_format(format);
+        let client = fake.client().await;
+        let held = client.lock("m").acquire().await.unwrap();
+        let keys = client.keyspace("split").guarded_by(held.guard());
+        keys.put("a", "1").await.unwrap();
+        // Only before the upgrade does the key's shard get the guard, and keep a fencing mark.
+        let has_guard = fake.applied().iter().any(|command| {
+            matches!(&command.op, Op::Intent(IntentOp::Commit { guards, .. }) if !guards.is_empty())
+        });
+        assert_eq!(has_guard, format == 7);
+        held.release().await.unwrap();
+        assert_eq!(keys.put("a", "2").await.unwrap_err().code, Code::PreconditionFailed);
+        assert_eq!(value(&client, "split", "a").await.unwrap(), "1");
+    }
+}

@@ -169,7 +169,7 @@ impl Check<'_> {
         }
     }
 
-    /// A guard with a large token fences the lock's holder out, so it counts as a write.
+    /// A prepared guard delays the release of its lock, so it counts as a write.
     fn guards(self, guards: &[Guard], catalog: &Catalog) -> Result<(), Denied> {
         guards.iter().try_for_each(|guard| {
             let keyspace = catalog.keyspace_name(guard.keyspace).unwrap_or_default();

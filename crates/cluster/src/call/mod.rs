@@ -17,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use atoll_api::refusal::{DEADLINE_PASSED, Refusal, is_beyond_share};
+use atoll_api::refusal::{DEADLINE_PASSED, Refusal, is_beyond_share, is_lock_elsewhere};
 use atoll_api::{Command, CommandId, LockOp, Op, Place};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
@@ -303,6 +303,9 @@ impl Call {
         remaining: Duration,
         retries: &mut Retries,
     ) -> Next {
+        let is_divided_again =
+            self.ends_if_moved || matches!(self.kind, Kind::Prepare(_) | Kind::Commit(_));
+        let failure = if is_divided_again { stale_if_lock_moved(failure) } else { failure };
         self.attempts.uncertain &= !injected_bug!(EarlierAttemptForgotten);
         self.timeouts += u32::from(failure.code == Code::DeadlineExceeded);
         let expired_id = self.id.take_if(|_| failure.code == Code::SessionExpired);
@@ -405,6 +408,13 @@ impl Next {
 #[must_use]
 pub fn moved() -> Failure {
     Failure::new(Code::StaleEpoch, "a shard of the transaction was split or merged")
+}
+
+/// A shard that lacks the lock of a guard refuses the write for good, so that an old library tells
+/// its user why. For a client that can divide the write again, it only means that its map is stale.
+#[must_use]
+pub fn stale_if_lock_moved(failure: Failure) -> Failure {
+    if is_lock_elsewhere(&failure) { moved() } else { failure }
 }
 
 /// The error for a response of the wrong type.

@@ -133,6 +133,7 @@ fn flood_refuses_no_transaction_that_only_acknowledges() {
         command(Op::CommitOnce(Box::new(CommitOnceOp {
             request: CommandId { client, sequence, first_unacknowledged: sequence, checksum: None },
             succeeded: true,
+            stores_results: false,
             anchor: PartKey { keyspace: KeyspaceId(2), key: "s".into() },
             intents: Vec::new(),
             part: TxnOp { then, ..TxnOp::default() },

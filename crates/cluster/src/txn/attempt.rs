@@ -131,6 +131,10 @@ impl Attempt {
         self.parts.len() == 1
     }
 
+    pub(super) fn has_all_steps_in_anchor(&self) -> bool {
+        self.parts[1..].iter().all(|part| part.op.then.is_empty())
+    }
+
     /// Handles a reply; returns the next messages after the last reply.
     pub fn on_reply(
         &mut self,
@@ -146,8 +150,10 @@ impl Attempt {
             Some(Place::Step(at)) => {
                 self.parts[number].origins.get(at).map(|it| Place::Step(it.step))
             }
-            // Each part has all guards.
-            guard => guard,
+            Some(Place::Guard(at)) => {
+                self.parts[number].guard_origins.get(at).copied().map(Place::Guard)
+            }
+            None => None,
         };
         match self.phase {
             Phase::Preparing => self.prepared(number, reply, place),

@@ -41,6 +41,8 @@ pub struct Coordinator {
     unconfirmed: Option<String>,
     /// The caller's id, and the outcome to record for it.
     once: Option<(CommandId, bool)>,
+    /// Whether the results are recorded with that outcome.
+    stores_results: bool,
     /// Whether the commit leaves neither intents nor a decision behind.
     leaves_nothing: bool,
 }
@@ -123,6 +125,14 @@ impl Coordinator {
         Self { once: Some((request, succeeded)), ..self }
     }
 
+    /// Records the results too for the request of [`Self::once`], if the anchor has all of them and
+    /// `format` allows it.
+    #[must_use]
+    pub fn storing_results(self, format: ClusterFormat) -> Self {
+        let has_all = self.attempt.as_ref().is_some_and(Attempt::has_all_steps_in_anchor);
+        Self { stores_results: has_all && format.has(Feature::StoredCommitResults), ..self }
+    }
+
     /// Saves the requests that `format` makes needless. If the anchor's shard has not switched to
     /// that format yet, a node deletes the decision that is left.
     #[must_use]
@@ -160,6 +170,7 @@ impl Coordinator {
             resolving: Vec::new(),
             unconfirmed: None,
             once: None,
+            stores_results: false,
             leaves_nothing: false,
         }
     }
@@ -307,7 +318,16 @@ impl Coordinator {
                 IntentOp::Commit { anchor, intents, part, guards, after },
                 Some((request, succeeded)),
             ) => {
-                let op = CommitOnceOp { request, succeeded, anchor, intents, part, guards, after };
+                let op = CommitOnceOp {
+                    request,
+                    succeeded,
+                    stores_results: self.stores_results,
+                    anchor,
+                    intents,
+                    part,
+                    guards,
+                    after,
+                };
                 Op::CommitOnce(Box::new(op))
             }
             (op, _) => Op::Intent(op),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::{
     Compare, DeleteOp, Guard, KeyEnd, PartKey, RangeQuery, StepTarget, TxnOp, TxnStep, stream_home,
 };
-use atoll_base::{Code, Failure, KeyspaceId, ShardId, injected_bug};
+use atoll_base::{ClusterFormat, Code, Failure, Feature, KeyspaceId, ShardId, injected_bug};
 use bytes::Bytes;
 
 use crate::descriptor::Descriptor;
@@ -14,6 +14,8 @@ use crate::descriptor::Descriptor;
 const SHARDS_MAX: usize = 64;
 /// Bytes of keys and values in the part of one shard, where there are several.
 const PART_BYTES_MAX: usize = 8 << 20;
+/// Guards of one transaction: as many as a shard takes in one command.
+const GUARDS_MAX: usize = 16;
 
 /// Conditions and steps, each with the keyspace of its keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -37,10 +39,12 @@ pub struct Part {
     pub key: PartKey,
     /// Conditions and steps.
     pub op: TxnOp,
-    /// Locks that must be held.
+    /// The guards that this shard checks.
     pub guards: Vec<Guard>,
     /// Where each step comes from.
     pub origins: Vec<StepOrigin>,
+    /// The number of each guard in the whole transaction.
+    pub guard_origins: Vec<usize>,
 }
 
 /// The place of a part's step in the whole transaction.
@@ -52,7 +56,7 @@ pub struct StepOrigin {
     pub piece: usize,
 }
 
-/// Where a transaction's keys are.
+/// Where a transaction's keys and the locks of its guards are.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Division {
     /// In one shard: the whole transaction is one command.
@@ -96,12 +100,10 @@ impl Plan {
             compares_across |= crosses && number < self.compares.len();
         }
         let (home, key) = home.ok_or_else(nothing_to_do)?;
-        // A stream remembers no tokens, so only the lock's shard can refuse a former holder.
-        if is_one && !self.guards.is_empty() && self.whole().has_stream_steps() {
+        // Only the shard of a lock knows who holds it (LOCK-7).
+        if !(injected_bug!(StreamStepUnguarded) && self.whole().has_stream_steps()) {
             for guard in &self.guards {
-                let shard = find(guard.keyspace, &guard.lock)?.shard;
-                is_one &=
-                    shard == home || shard == ShardId::SYSTEM || injected_bug!(StreamStepUnguarded);
+                is_one &= find(guard.keyspace, &guard.lock)?.shard == home;
             }
         }
         if is_one {
@@ -129,6 +131,18 @@ impl Plan {
         match reads_first {
             true => Ok(Division::ReadFirst),
             false => self.parts(Some(anchor), find).map(Division::Several),
+        }
+    }
+
+    /// Gives each part all guards, if the shards of `format` accept those of other shards' locks.
+    /// Old libraries rely on the fencing marks that these guards leave.
+    pub fn add_foreign_guards(&self, parts: &mut [Part], format: ClusterFormat) {
+        if format.has(Feature::OwnGuardsOnly) {
+            return;
+        }
+        for part in parts {
+            part.guards.clone_from(&self.guards);
+            part.guard_origins = (0..self.guards.len()).collect();
         }
     }
 
@@ -215,13 +229,15 @@ impl Plan {
             }
         }
         // The lock's shard participates, so that the lock is held at the moment of the commit.
-        for guard in &self.guards {
+        for (number, guard) in self.guards.iter().enumerate() {
             let shard = find(guard.keyspace, &guard.lock)?.shard;
-            if shard != ShardId::SYSTEM {
-                part_of(&mut parts, shard, guard.keyspace, &guard.lock);
+            if injected_bug!(LockShardLeftOut) && !parts.contains_key(&shard) {
+                continue;
             }
+            let part = part_of(&mut parts, shard, guard.keyspace, &guard.lock);
+            part.guards.push(guard.clone());
+            part.guard_origins.push(number);
         }
-        parts.values_mut().for_each(|part| part.guards.clone_from(&self.guards));
         let anchor = anchor.and_then(|(_, shard)| parts.remove(&shard));
         let parts: Vec<Part> = anchor.into_iter().chain(parts.into_values()).collect();
         check_parts(&parts)?;
@@ -308,6 +324,7 @@ fn part_of<'p>(
         op: TxnOp::default(),
         guards: Vec::new(),
         origins: Vec::new(),
+        guard_origins: Vec::new(),
     })
 }
 
@@ -330,6 +347,11 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
         let text = format!("transaction has keys in {count} shards, limit {SHARDS_MAX}");
         return Err(Failure::new(Code::TooLarge, text));
     }
+    let guards: usize = parts.iter().map(|part| part.guards.len()).sum();
+    if guards > GUARDS_MAX {
+        let text = format!("command has {guards} guards, limit is {GUARDS_MAX}");
+        return Err(Failure::new(Code::TooLarge, text));
+    }
     for part in parts {
         if part.shard == ShardId::SYSTEM {
             let text = "keyspace system takes no transaction over several shards";
@@ -340,7 +362,7 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
             let shard = part.shard;
             let text = format!(
                 "transaction writes {bytes} bytes to shard {shard}, limit {PART_BYTES_MAX} where \
-                 it has keys in several shards"
+                 it has keys or locks in several shards"
             );
             return Err(Failure::new(Code::TooLarge, text));
         }

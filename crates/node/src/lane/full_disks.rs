@@ -96,7 +96,7 @@ impl Replica {
     pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
         let deletes = || match op.describe() {
             // Such a transaction only checks a guard.
-            Description { target: Target::Txn(txn), .. }
+            Description { target: Target::Txn(txn) | Target::Part(txn), .. }
                 if txn.compares.is_empty() && txn.then.is_empty() =>
             {
                 false

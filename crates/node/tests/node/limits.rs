@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use atoll_api::{
-    AcquireOp, Command, CommandId, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd,
-    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MarkOp, Mode, Op, Owner, PartKey, PutOp,
-    RangeQuery, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
+    AcquireOp, Command, CommandId, Decision, DeleteOp, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp,
+    LockReply, LockRequestId, Mode, Op, Owner, PartKey, PutOp, RangeQuery, Reply, StreamOp, Token,
+    TxnId, TxnOp, TxnStep, Wait, Worker,
 };
 use atoll_base::{ClientId, Failure, KeyspaceId, LeaseId, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
@@ -21,7 +21,7 @@ use crate::lanes::{Cluster, DATA, SECOND};
 
 const NODE: NodeId = NodeId(1);
 const OTHER: ShardId = ShardId(3);
-/// The keyspace of the locks in guards, and of the anchors of transactions.
+/// The keyspace of the anchors of transactions.
 const AWAY: KeyspaceId = KeyspaceId(99);
 
 /// Each user has a session and a stream, and names that begin with its number.
@@ -111,12 +111,6 @@ const LIMITS: &[Limit] = &[
         told: "can't remember another client",
         second_user: SecondUser::HasShare("user 2 would have 217 recent client ids"),
         free: nothing,
-    },
-    Limit {
-        take: guarded_put,
-        told: "fencing tokens, limit is 20",
-        second_user: SecondUser::HasShare("user 2 would have 19 fencing marks"),
-        free: sweep_marks,
     },
     Limit {
         take: |user, n| prepare(user, n, 1),
@@ -263,19 +257,6 @@ fn put_of_new_client(user: User, n: u64) -> RequestBody {
     command_with_id(user, Some(TxnId { client, sequence: Sequence(1) }), Op::Put(put))
 }
 
-fn guarded_put(user: User, n: u64) -> RequestBody {
-    let guards = vec![Guard { keyspace: AWAY, lock: user.name(0), token: Token(5) }];
-    let op = Box::new(Op::Put(PutOp { key: user.name(n), ..PutOp::default() }));
-    command(user, Op::Guarded(GuardedOp { guards, op }))
-}
-
-/// What the node proposes once it has asked for the tokens that are held.
-fn sweep_marks(_: User) -> Vec<Op> {
-    let valid = ValidTokens { names: KeyRange::ALL, minimum: Token(5), older: Vec::new() };
-    let steps = [MarkOp::Raise { keyspace: AWAY, valid }, MarkOp::Sweep { from: Bytes::new() }];
-    steps.map(Op::Marks).into()
-}
-
 fn prepare(user: User, n: u64, bytes: usize) -> RequestBody {
     prepare_steps(user, n, vec![TxnStep::put(user.name(n), vec![0; bytes])])
 }
@@ -348,7 +329,6 @@ fn cluster_with_two_keyspaces() -> Cluster {
         lease_bytes_max: 100_000,
         locks_max: 20,
         claims_max: 200,
-        marks_max: 20,
         clients_max: 4,
         lock_value_bytes_max: 400_000,
         ..MachineLimits::default()

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use atoll_base::Rng;
-use atoll_client::{Client, Code, Guard, KeyspaceSpec};
+use atoll_client::Client;
 
 use crate::auth::expect;
 use crate::harness::{Cluster, eventually, http_get};
@@ -113,31 +113,6 @@ async fn limits_of_history_hold_through_split_restart_and_restore() {
     let limits: Vec<_> = shards.iter().map(|(_, history)| history.limits.bytes).collect();
     assert_eq!(limits, [Some(2 << 20); 2]);
     expect(&cluster, "keyspace history default --default -o json", 0, "\"is_default\":true").await;
-    cluster.check_sound();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn marks_of_released_locks_go_and_their_tokens_stay_refused() {
-    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
-    let client = cluster.client(LONG).await;
-    client.create_keyspace(&KeyspaceSpec::new("accounts")).await.unwrap();
-    let write = async |guard: Guard, keys: usize| {
-        let txn = client.keyspace("accounts").guarded_by(guard).txn();
-        let txn = (0..keys).fold(txn, |txn, key| txn.put(format!("{key:03}"), "written"));
-        txn.commit().await.map(drop)
-    };
-    let held = client.lock("held").acquire().await.unwrap();
-    write(held.guard(), 1).await.unwrap();
-    let mut released = Vec::new();
-    for order in 0..9 {
-        let lock = client.lock(format!("order/{order}")).acquire().await.unwrap();
-        write(lock.guard(), 500).await.unwrap();
-        released.push(lock.guard());
-        lock.release().await.unwrap();
-    }
-    metric(&cluster, &[1, 2, 3], "atoll_fencing_marks ", ..=501).await;
-    assert_eq!(write(released[0].clone(), 1).await.unwrap_err().code, Code::PreconditionFailed);
-    write(held.guard(), 2).await.unwrap();
     cluster.check_sound();
 }
 

@@ -427,7 +427,8 @@ async fn restored_keyspace_refuses_former_holders_of_locks_in_other_shards() {
 
     done(&cluster, &["backup", "restore", &path, "--replace"]).await;
     assert_eq!(write("default", holder.token()).await, Err(Code::PreconditionFailed));
-    write("default", token(&cluster.client(LONG).await).await).await.expect("a new holder's put");
+    let next = cluster.client(LONG).await.lock("lock").acquire().await.expect("the lock");
+    write("default", next.token()).await.expect("a new holder's put");
 }
 
 fn flip_a_bit(path: &Path) {

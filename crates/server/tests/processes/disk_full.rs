@@ -197,6 +197,36 @@ async fn holder_of_a_lock_can_free_a_full_disk_from_a_shell() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guarded_deletes_and_acks_pass_a_full_disk_wherever_the_lock_is() {
+    let mut cluster = Cluster::prepare(1, &["--disk-reserve-bytes=64MiB"]);
+    let Ok(disk) = SmallDisk::mount(&cluster.data(1), "450m") else {
+        return not_checked("a small disk can't be mounted");
+    };
+    cluster.start_all();
+    cluster.ready().await;
+    done(&cluster, &["keyspace", "create", "other"]).await;
+    let client = cluster.client(LONG).await;
+    let held = client.lock("m").ttl(10 * LONG).acquire().await.unwrap();
+    let mut prepared = Vec::new();
+    for name in ["default", "other"] {
+        let keys = client.keyspace(name).guarded_by(held.guard());
+        keys.put("old", "").await.unwrap();
+        let jobs = keys.stream("jobs");
+        jobs.create(atoll_client::StreamOptions::default()).await.unwrap();
+        let mut worker = jobs.consumer("c").ttl(10 * LONG).start().await.unwrap();
+        jobs.publish(atoll_client::NewMessage::default()).await.unwrap();
+        let job = worker.next().await.unwrap().unwrap();
+        prepared.push((keys, job, worker));
+    }
+    disk.fill_up_to(32 << 20);
+    put_until_full(&client.keyspace("default").with_timeout(Duration::from_secs(5)), 0).await;
+    for (keys, job, _worker) in prepared {
+        assert!(keys.delete("old").await.unwrap());
+        job.ack().await.unwrap();
+    }
+}
+
 /// Keys arrive in no order, so each table has some that stay. History has its default length.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleting_frees_a_full_disk() {

@@ -42,6 +42,7 @@ mod from_data;
 mod grpc_fields;
 mod grpc_snapshots;
 mod grpc_unary;
+mod guards;
 mod guide;
 mod hostile;
 mod import;

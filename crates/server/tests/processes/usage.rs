@@ -163,11 +163,13 @@ fn locks(sh: &Shell<'_>) {
     assert!(guards[1].starts_with("crane=") && guards[1].ends_with("@t"), "{guards:?}");
     assert_eq!(sh.text(&["get", "plan", "-k", "t"]), "mine");
 
-    // The outer lock is released, so a late write with both guards is rejected.
-    let late = format!("ATOLL_GUARD='{}\n{}' '{atoll}' put plan late", guards[0], guards[1]);
-    let ran = sh.run(&["lock", "other", "-k", "t", "--", "sh", "-c", &late]);
-    assert_eq!(ran.code, 3, "{}", ran.err);
-    assert!(ran.err.contains("guard refused: lock site"), "{}", ran.err);
+    // Both locks are released, so each guard refuses a late write, also beside one that holds.
+    for (guard, lock) in guards.iter().zip(["site", "crane"]) {
+        let late = format!("ATOLL_GUARD=\"$ATOLL_GUARD\n{guard}\" '{atoll}' put plan late");
+        let ran = sh.run(&["lock", "other", "-k", "t", "--", "sh", "-c", &late]);
+        assert_eq!(ran.code, 3, "{}", ran.err);
+        assert!(ran.err.contains(&format!("guard refused: lock {lock}")), "{}", ran.err);
+    }
 }
 
 /// Each printed position continues in all shards.

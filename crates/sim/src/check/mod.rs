@@ -35,7 +35,6 @@ pub mod liveness;
 pub mod logs;
 pub(crate) mod lookups;
 pub mod machines;
-pub(crate) mod marks;
 pub(crate) mod named_jobs;
 pub mod order;
 mod pages;

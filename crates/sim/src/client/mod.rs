@@ -8,9 +8,9 @@
 //! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
 //! The [`prober`] finds out whether a shard serves.
 //!
-//! The optional parts of a run add [`ticket_user`] (outcomes of transactions), [`scrubber`] and
-//! [`long_deleter`], and these workloads of a [`sequential`] client: [`semaphore_user`],
-//! [`fenced_writer`], [`redriver`] (dead letters), [`remover`] and [`pull_user`] (JetStream),
+//! The optional parts of a run add [`ticket_user`] (outcomes of transactions), [`scrubber`],
+//! [`guarded_writer`] and [`long_deleter`], and these workloads of a [`sequential`] client:
+//! [`semaphore_user`], [`redriver`] (dead letters), [`remover`] and [`pull_user`] (JetStream),
 //! [`named_job_user`] and [`share_user`].
 
 pub(crate) mod account_group;
@@ -21,9 +21,8 @@ pub(crate) mod bootstrap;
 mod context;
 pub(crate) mod control_user;
 pub(crate) mod controller;
-pub(crate) mod fenced_writer;
 mod goals;
-pub(crate) mod guarded_publisher;
+pub(crate) mod guarded_writer;
 pub(crate) mod holder;
 pub(crate) mod importer;
 #[cfg(any(test, feature = "injected-bugs"))]

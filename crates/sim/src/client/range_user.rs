@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::is_lock_elsewhere;
 use atoll_api::{
     AcquireOp, Command, Expiry, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply,
     LockRequestId, Mode, NewMessage, Op, PutOp, RangeQuery, Reply, StreamOp, StreamOptions,
@@ -237,6 +238,7 @@ impl RangeUser {
         if matches!(task, Task::Grant | Task::Renew(_)) {
             retrying.epoch = shard.epoch;
         }
+        retrying.may_lack_lock = matches!(task, Task::Guarded(_));
         self.requests.start_call(0, shard.start, retrying, ctx);
         Some(())
     }
@@ -320,6 +322,8 @@ impl RangeUser {
                 atoll_base::cov_mark!("exempt: a past read of a range user was compacted");
                 Ok(())
             }
+            // This client coordinates no transactions; `guarded_writer` does.
+            (Task::Guarded(_), _) if is_lock_elsewhere(failure) => Ok(()),
             (Task::Guarded(token), Code::PreconditionFailed) if Some(token) == self.released => {
                 self.known.guard_refused(token.0);
                 Ok(())

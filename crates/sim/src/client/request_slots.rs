@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::CommandId;
+use atoll_api::refusal::is_lock_elsewhere;
 use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId, Time};
 use atoll_cluster::call::{CommandIds, IdPool, Next, Retries};
 use atoll_cluster::retry::{RetryPolicy, Target};
@@ -229,7 +230,10 @@ impl<J> RequestSlots<J> {
                 return match answer.body {
                     Ok(body) => self.on_response(slot, body, ctx),
                     Err(failure) => {
-                        if !(retrying.may_be_denied && failure.code == Code::PermissionDenied) {
+                        let is_denied = failure.code == Code::PermissionDenied;
+                        let is_expected = (retrying.may_be_denied && is_denied)
+                            || (retrying.may_lack_lock && is_lock_elsewhere(&failure));
+                        if !is_expected {
                             ctx.record.check_failure_of(&retrying.body, &failure);
                         }
                         let failure = ctx.await_upgrade(&retrying.body, failure);

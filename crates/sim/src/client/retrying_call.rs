@@ -24,6 +24,8 @@ pub(crate) struct RetryingCall {
     pub(crate) call: Call,
     /// Whether its user may lack the permission for it.
     pub(crate) may_be_denied: bool,
+    /// Whether it has a guard whose lock may be in another shard.
+    pub(crate) may_lack_lock: bool,
     /// Whether an attempt waits for the whole `timeout`.
     pub(crate) is_patient: bool,
     /// Whether it stands for a node's call to its own replica, which leads.
@@ -67,6 +69,7 @@ impl RetryingCall {
             key: None,
             call,
             may_be_denied,
+            may_lack_lock: false,
             is_patient: false,
             is_local: false,
         }

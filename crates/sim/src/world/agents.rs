@@ -13,8 +13,7 @@ use crate::client::agent::Agent;
 use crate::client::appender::Appender;
 use crate::client::control_user::ControlUser;
 use crate::client::controller::Controller;
-use crate::client::fenced_writer::FencedWriter;
-use crate::client::guarded_publisher::GuardedPublisher;
+use crate::client::guarded_writer::{GuardedWriter, Writes};
 use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
@@ -184,11 +183,14 @@ impl Agents {
             && let Some((number, mut rng)) = part(Extra::GuardedPublishes)
         {
             let shard = *rng.pick(&shards).expect("a run has shards");
-            self.extras.push(Box::new(GuardedPublisher::new(number, shard, rng)));
+            let writer = GuardedWriter::new(number, Group::Fixed(shard), Writes::Messages, rng);
+            self.extras.push(Box::new(writer));
         }
-        if let Some((number, mut rng)) = part(Extra::Marks) {
-            let workload = FencedWriter::new(number, groups.clone(), rng.fork());
-            self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        if shell.shape.has_transfers
+            && let Some((number, mut rng)) = part(Extra::GuardedWrites)
+        {
+            let (home, keys) = (any_group(&mut rng), Writes::Keys(any_group(&mut rng)));
+            self.extras.push(Box::new(GuardedWriter::new(number, home, keys, rng)));
         }
         if let Some((number, mut rng)) = part(Extra::DeadLetters) {
             let workload = Redriver::new(number, any_group(&mut rng), rng.fork());

@@ -321,11 +321,6 @@ fn expiry_that_survives_an_overwrite_is_caught() {
 }
 
 #[test]
-fn reshape_lost_token_minimums_is_caught() {
-    is_caught_by_script(RESHAPES, InjectedBug::FloorsNotSplit, &["continuity"]);
-}
-
-#[test]
 fn reshape_forgotten_lease_copy_is_caught() {
     is_caught_by_script(RESHAPES, InjectedBug::LeaseCopyForgotten, &["continuity"]);
 }

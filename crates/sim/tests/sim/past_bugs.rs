@@ -57,7 +57,7 @@ fn final_refusal_of_an_applied_write_is_caught() {
 
 #[test]
 fn publish_of_a_former_holder_is_caught() {
-    is_caught(InjectedBug::StreamStepUnguarded, &["guards"]);
+    is_caught(InjectedBug::StreamStepUnguarded, &["guards", "answers"]);
 }
 
 #[test]

@@ -235,7 +235,16 @@ impl ApplyBatch<'_> {
         op: CommitOnceOp,
         id: Option<CommandId>,
     ) -> Result<Reply, MachineError> {
-        let CommitOnceOp { request, succeeded, anchor, intents, part, guards, after } = op;
+        let CommitOnceOp {
+            request,
+            succeeded,
+            stores_results,
+            anchor,
+            intents,
+            part,
+            guards,
+            after,
+        } = op;
         let refused = |code, text: &str| Ok(Reply::Failed(Failure::new(code, text)));
         let Some(attempt) = id.map(TxnId::from).filter(|it| it.client != request.client) else {
             return refused(Code::InvalidArgument, "a commit needs a client id of its own");
@@ -256,8 +265,18 @@ impl ApplyBatch<'_> {
             return refused(Code::AlreadyExists, "the transaction's id has an outcome already");
         }
         let reply = self.intent(IntentOp::Commit { anchor, intents, part, guards, after }, id)?;
-        if let Reply::Intent(IntentReply::Committed { revision, succeeded: true, .. }) = reply {
-            self.keep_reply(&request, &Reply::CommittedOnce { revision, succeeded, attempt });
+        if let Reply::Intent(IntentReply::Committed {
+            revision,
+            succeeded: true,
+            ref results,
+            ..
+        }) = reply
+        {
+            let stored = match stores_results {
+                true => Reply::Txn { revision, succeeded, results: results.clone() },
+                false => Reply::CommittedOnce { revision, succeeded, attempt },
+            };
+            self.keep_reply(&request, &stored);
         }
         Ok(reply)
     }

@@ -31,7 +31,8 @@ impl KvBatch<'_> {
             // The caller has switched the rules.
             HistoryOp::UseFormat5Rules
             | HistoryOp::UseFormat6Rules
-            | HistoryOp::UseFormat7Rules => {}
+            | HistoryOp::UseFormat7Rules
+            | HistoryOp::UseFormat8Rules => {}
             HistoryOp::SetUndoWindow(window) => self.retention.undo_window = window,
             HistoryOp::CompactForEtcd(revision) => return self.compact_for_etcd(revision),
         }

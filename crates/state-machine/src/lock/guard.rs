@@ -1,5 +1,6 @@
-//! Guards in shards other than the lock's. They can't see the holder, so they keep the highest
-//! token seen (LOCK-7).
+//! Guards in shards other than the lock's, under rules without [`Feature::OwnGuardsOnly`]. Such a
+//! shard can't see the holder, so it keeps the highest token seen (LOCK-7). Later rules create no
+//! such records, and a sweep deletes those that are left.
 //!
 //! A key written under a guard stores the largest token seen per lock, in a `MARK` record. Deleting
 //! the key removes these records and raises the lock's *floor* in this shard to their tokens, so
@@ -16,7 +17,7 @@ use std::ops::Bound;
 
 use atoll_api::refusal::lock_lost;
 use atoll_api::{Guard, KeyEnd, MarkOp, Reply, Swept, Token};
-use atoll_base::{Code, Failure, KeyspaceId, injected_bug};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, injected_bug};
 use atoll_storage::Tree;
 use atoll_storage::engine::KEY_BYTES_MAX;
 use bytes::Bytes;
@@ -192,9 +193,6 @@ impl SeenTokens<'_, '_> {
 
     /// Records a delete under `guard`.
     pub(crate) fn raise_floor(&mut self, guard: &Guard) -> Result<(), MachineError> {
-        if injected_bug!(DeleteLeavesNoFloor) {
-            return Ok(());
-        }
         self.raise(self.scope.floor_key(guard), self.mark_of(guard))
     }
 
@@ -287,10 +285,12 @@ impl SeenTokens<'_, '_> {
                 Entry::Vacant(it) => it.insert(TokenMinimums::load(scope, keyspace, self.overlay)?),
             };
             let is_home = keyspace == scope.keyspace && scope.range.contains(lock);
+            let is_unused = is_home || self.counters.rules.has(Feature::OwnGuardsOnly);
             // A key without a mark is checked against the floor, which may be higher.
             let guard = Guard { keyspace, lock: Bytes::copy_from_slice(lock), token };
             let largest = self.token(&scope.floor_key(&guard))?.map_or(token, |it| it.max(token));
-            if is_home || largest <= minimums.at(lock) || injected_bug!(MarksSweptWithoutMinimum) {
+            if is_unused || largest <= minimums.at(lock) || injected_bug!(MarksSweptWithoutMinimum)
+            {
                 deleted.push((key, mark));
             } else {
                 kept.insert(keyspace);

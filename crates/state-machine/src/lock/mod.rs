@@ -28,9 +28,9 @@
 //! - **LOCK-5** A release needs the holder's session and token (T30).
 //! - **LOCK-6** Session and request number identify a request: a retry neither adds a second one
 //!   nor loses its place.
-//! - **LOCK-7** In a lock's own shard a guard holds exactly while its token holds the lock.
-//!   Elsewhere a key that was written under a token of a lock refuses every smaller token of that
-//!   lock (T26).
+//! - **LOCK-7** A guard holds exactly while its token holds the lock (T26). Only the lock's shard
+//!   can tell, so every other shard refuses the guard. Before format 8 it accepts the guard, unless
+//!   the key was written under a larger token of that lock.
 //!
 //! This module reads no clock. The state stores wait timeouts and lock delays as durations. The
 //! leader times them, and a new leader restarts them. It ends them with entries that carry its

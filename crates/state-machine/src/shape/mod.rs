@@ -12,7 +12,7 @@
 //! | sessions | copied | combined |
 //! | leases | copied, each copy with its keys | combined |
 //! | locks, streams | by name | combined |
-//! | guards | tokens that are stale stay refused | the same |
+//! | guards | are checked by the half that has the lock | by the merged shard |
 //! | decisions of transactions | by anchor key | combined |
 //! | intents | none: the split waits | the right shard has none |
 //!

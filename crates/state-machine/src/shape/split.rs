@@ -58,6 +58,9 @@ impl ApplyBatch<'_> {
     /// Each half keeps refusing the stale tokens of the locks that go to the other one.
     fn split_token_minimums(&mut self, child: &Scope) -> Result<(), MachineError> {
         let kv = &mut self.kv;
+        if kv.counters.rules.has(Feature::OwnGuardsOnly) {
+            return Ok(());
+        }
         let known = TokenMinimums::load(&kv.scope, child.keyspace, &kv.overlay)?;
         for (scope, other) in [(&kv.scope, child), (child, &kv.scope)] {
             let mut minimums = known.clone();

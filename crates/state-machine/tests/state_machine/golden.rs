@@ -174,6 +174,8 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         .chain(history)
         .chain([("txn for etcd", Op::EtcdTxn(TxnOp::default())), ("owned", owned)])
         .chain([("txn for etcd with ranges", Op::EtcdRangeTxn(TxnOp::default()))])
+        .chain([("use format 8 rules", Op::History(HistoryOp::UseFormat8Rules))])
+        .chain([("commit once with results", commit_with_results())])
 }
 
 /// The commands of format 4 on history and fencing marks.
@@ -192,6 +194,12 @@ fn history_and_marks() -> [(&'static str, Op); 6] {
     ]
 }
 
+fn commit_with_results() -> Op {
+    let Op::CommitOnce(mut commit) = commit_once() else { unreachable!("it is a commit") };
+    commit.stores_results = true;
+    Op::CommitOnce(commit)
+}
+
 fn commit_once() -> Op {
     let TxnId { client, sequence } = txn_id();
     Op::CommitOnce(Box::new(atoll_api::CommitOnceOp {
@@ -202,6 +210,7 @@ fn commit_once() -> Op {
             checksum: None,
         },
         succeeded: true,
+        stores_results: false,
         anchor: part_key("a"),
         intents: vec![part_key("k")],
         part: TxnOp::default(),

@@ -398,6 +398,7 @@ fn commit_once(key: &'static str) -> Op {
     Op::CommitOnce(Box::new(CommitOnceOp {
         request: CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None },
         succeeded: true,
+        stores_results: false,
         anchor: anchor(),
         intents: Vec::new(),
         part: steps(vec![TxnStep::Put(put(key, "once"))]),

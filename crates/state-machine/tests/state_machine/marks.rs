@@ -2,11 +2,13 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::Replica;
+use atoll_api::refusal::is_lock_elsewhere;
 use atoll_api::{
-    AcquireOp, Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyRange, LeaseOp, LockOp, LockReply,
-    LockRequestId, MarkOp, Mode, Op, PutOp, Reply, Swept, Token, TxnOp, TxnStep, ValidTokens, Wait,
+    AcquireOp, Command, CommandId, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, KeyEnd,
+    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MarkOp, Mode, Op, PartKey, PutOp, Reply,
+    Swept, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait,
 };
-use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Retry};
+use atoll_base::{ClientId, Code, Epoch, KeyspaceId, LeaseId, Retry, Sequence};
 use atoll_state_machine::MachineLimits;
 use bytes::Bytes;
 
@@ -92,6 +94,48 @@ fn accepts(replica: &mut Replica, guard: &Guard, key: &'static str) -> bool {
         Reply::Failed(failure) if failure.code == Code::PreconditionFailed => false,
         other => panic!("{other:?}"),
     }
+}
+
+fn is_sent_elsewhere(reply: Reply) -> bool {
+    matches!(reply, Reply::Failed(failure) if is_lock_elsewhere(&failure))
+}
+
+#[test]
+fn guard_is_refused_if_a_split_has_taken_its_lock_away() {
+    let mut world = World::new(KeyspaceId::DEFAULT, MachineLimits::default());
+    world.locks.succeed(1, Op::History(HistoryOp::UseFormat8Rules));
+    let guard = world.acquire("a");
+    let (client, sequence) = (ClientId(1), Sequence(1));
+    let id = Some(CommandId { client, sequence, first_unacknowledged: sequence, checksum: None });
+    assert!(accepts(&mut world.locks, &guard, "k"));
+
+    let mut keys = world.locks.split(1, &"f".into(), Epoch(3));
+    assert!(is_sent_elsewhere(keys.run(1, Command { id, op: guarded(&guard, put("k")) })));
+    let prepare = IntentOp::Prepare {
+        txn: TxnId { client, sequence },
+        key: "k".into(),
+        anchor: PartKey { keyspace: AWAY, key: "a".into() },
+        part: TxnOp::default(),
+        guards: vec![guard],
+    };
+    assert!(is_sent_elsewhere(keys.run(1, Command::anonymous(Op::Intent(prepare)))));
+    // The refusal is not stored, since the write comes again under its id.
+    assert!(matches!(keys.run(1, Command { id, op: put("k") }), Reply::Put { .. }));
+    keys.check();
+}
+
+#[test]
+fn sweep_under_the_rules_of_format_8_deletes_all_marks() {
+    let mut world = World::new(AWAY, MachineLimits::default());
+    // The first token needs no mark, since no token is smaller.
+    let (_first, guard) = (world.acquire("a"), world.acquire("b"));
+    assert!(accepts(&mut world.keys, &guard, "x"));
+    sweep(&mut world.keys);
+    assert_eq!(world.keys.state_machine.mark_count(), 1);
+    world.keys.succeed(1, Op::History(HistoryOp::UseFormat8Rules));
+    sweep(&mut world.keys);
+    assert_eq!(world.keys.state_machine.mark_count(), 0);
+    assert!(is_sent_elsewhere(world.keys.run(1, Command::anonymous(guarded(&guard, put("x"))))));
 }
 
 /// Sweeps two marks and a floor. Returns the guards that are stale, and those that are held.
@@ -249,6 +293,21 @@ fn a_sweep_without_a_minimum_is_caught() {
     sweep(&mut world.keys);
     inject(None);
     assert!(accepts(&mut world.keys, &stale, "x"));
+}
+
+#[cfg(feature = "injected-bugs")]
+#[test]
+fn split_without_minimums_is_caught() {
+    use atoll_base::injected_bug::{InjectedBug, inject};
+    for bug in [None, Some(InjectedBug::FloorsNotSplit)] {
+        let mut world = World::new(KeyspaceId::DEFAULT, MachineLimits::default());
+        let stale = world.acquire("a");
+        world.release(&stale);
+        inject(bug);
+        let mut keys = world.locks.split(1, &"f".into(), Epoch(3));
+        inject(None);
+        assert_eq!(accepts(&mut keys, &stale, "k"), bug.is_some());
+    }
 }
 
 /// A guarded transaction that puts these keys.

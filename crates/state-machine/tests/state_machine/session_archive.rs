@@ -40,6 +40,7 @@ fn commit_once(client: u64, request: CommandId) -> Command {
     let commit = CommitOnceOp {
         request,
         succeeded: true,
+        stores_results: false,
         anchor: PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() },
         intents: Vec::new(),
         part: increment_in_txn("n"),

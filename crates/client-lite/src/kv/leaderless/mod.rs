@@ -177,7 +177,7 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<Applied, Failure> {
         if !self.leaderless.is_set() {
-            return self.inner().command(dest, op, deadline).await;
+            return self.write(dest, op, deadline).await;
         }
         let body = RequestBody::Command(Command::anonymous(op));
         match Box::pin(self.send(dest, body, deadline)).await? {

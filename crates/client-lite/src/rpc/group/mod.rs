@@ -11,6 +11,9 @@
 //!   no write joins a group in which a node would prefer it to an earlier one ([`Precedence`]).
 //! - A read is not sent. It reads the revision before the next write afterwards.
 //!
+//! If the locks of the writes' guards are in another shard, each write is a transaction, and the
+//! commits are what is sent in order.
+//!
 //! A [`leaderless`] shard has no ids, but takes the writes of a group in one request.
 
 mod leaderless;
@@ -22,7 +25,7 @@ use atoll_base::{Code, Failure, Feature, Happened, Retry, Revision, ShardId};
 use atoll_client_connection::ids::CommandIdGuard;
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::CallSpec;
-use atoll_cluster::call::{Call, IdPool};
+use atoll_cluster::call::{Call, IdPool, stale_if_lock_moved};
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessResponse, LeaderlessResult, Protocol, RequestBody,
     ResponseBody,
@@ -208,19 +211,36 @@ async fn send_strict(
     format.require_feature(Feature::CrossShardTransactions).ok()?;
     let _permits = inner.key_order.grouped_writes.try_acquire_many(writes.len() as u32).ok()?;
     let ids = take_ids(route, writes.len())?;
+    let key = &PartKey { keyspace: route.keyspace, key: first.key.clone() };
+    let guards = writes.first()?.describe().guards;
+    inner.check_guards(guards).ok()?;
+    if !inner.has_locks_in(route.shard, guards) {
+        return inner.commit_in_order((key, route), writes, ids, deadline).await;
+    }
+    send_in_order(inner, (key, route), writes, &ids, deadline).await
+}
+
+/// Sends commands for the shard of `key` once, in order. Returns the final result of each; `None` if
+/// nothing was sent.
+pub(crate) async fn send_in_order(
+    inner: &Inner,
+    (key, route): (&PartKey, &Route),
+    writes: Vec<Op>,
+    ids: &[CommandIdGuard],
+    deadline: Instant,
+) -> Option<Vec<Result<Reply, Failure>>> {
+    let format = inner.map.load().catalog.format();
     let with_id = |(op, id): (Op, &CommandIdGuard)| {
-        inner.check_guards(op.describe().guards).ok()?;
         let body = RequestBody::Command(Command { id: Some(id.id), op });
         check_format(&body, format).is_ok().then_some(body)
     };
-    let bodies = writes.into_iter().zip(&ids).map(with_id).collect::<Option<Vec<_>>>()?;
+    let bodies = writes.into_iter().zip(ids).map(with_id).collect::<Option<Vec<_>>>()?;
     let request = |body| CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
     let requests = bodies.iter().cloned().map(request).collect();
     let node = Arc::clone(inner.map.load().node(route.node).ok()?);
     let new_leader = || Box::pin(inner.new_leader(route)) as _;
     let responses = node.session().call_in_order(requests, new_leader).await?;
-    let key = &PartKey { keyspace: route.keyspace, key: first.key.clone() };
-    let results = responses.into_iter().zip(&ids).map(|(response, id)| reply_in(response, id));
+    let results = responses.into_iter().zip(ids).map(|(response, id)| reply_in(response, id));
     // From the last one on, so that no command that is still on its way follows an aborted one.
     let results = results.zip(ids.iter().zip(bodies)).rev();
     let results = results.map(|(result, sent)| final_result(inner, result, sent, key, deadline));
@@ -253,7 +273,7 @@ fn reply_in(
             // This attempt was not executed.
             Err(failure.with_happened(Happened::No))
         }
-        Err(failure) => Err(failure),
+        Err(failure) => Err(stale_if_lock_moved(failure)),
     }
 }
 

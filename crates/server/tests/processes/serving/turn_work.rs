@@ -3,10 +3,9 @@
 //! Which requests share a turn depends on timing, so each case is costly with one request.
 
 use atoll_api::{
-    Compare, CompareTarget, Guard, GuardedOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Replaces,
-    Token, TxnOp, TxnStep, Write,
+    Compare, CompareTarget, KeyEnd, LeaseOp, Op, PutOp, Relation, Replaces, TxnOp, TxnStep, Write,
 };
-use atoll_base::{KeyspaceId, LeaseId, VersionVector};
+use atoll_base::{LeaseId, VersionVector};
 use atoll_client::{Code, Keys, Keyspace, Previous};
 use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
 
@@ -82,25 +81,6 @@ async fn delete_of_many_keys_under_many_watches_occupies_no_lane() {
         assert_eq!(events.iter().map(|event| &event.key[..]).collect::<Vec<_>>(), [b"after"]);
     }
     check_turns(&cluster, "a delete under 400 watches");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guarded_transaction_of_many_range_deletes_occupies_no_lane() {
-    let cluster = start().await;
-    let (keyspace, _) = cluster.keyspace(&cluster.client(LONG).await, "data", &[]).await;
-    let guarded = |then: Vec<TxnStep>| {
-        let guard = Guard { keyspace: KeyspaceId::DEFAULT, lock: "l".into(), token: Token(5) };
-        let op = Box::new(Op::Txn(TxnOp { then, ..TxnOp::default() }));
-        Op::Guarded(GuardedOp { guards: vec![guard], op })
-    };
-    // Each key gets a fencing mark. So few are not swept.
-    for part in 0..4 {
-        let puts = (0..1000).map(|n| TxnStep::put(format!("a{part}{n:03}"), ""));
-        keyspace.apply(guarded(puts.collect())).await.unwrap();
-    }
-    let deletes = vec![TxnStep::delete("a", KeyEnd::of_prefix(b"a")); 1000];
-    assert_eq!(keyspace.apply(guarded(deletes)).await.unwrap_err().code, Code::TooLarge);
-    check_turns(&cluster, "1,000 guarded deletes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,8 +26,13 @@ fn cancel_that_leaves_the_next_waiter_waiting_is_caught() {
 }
 
 #[test]
-fn former_holder_that_recreates_a_deleted_key_is_caught() {
-    is_caught_by(Extra::Marks, InjectedBug::DeleteLeavesNoFloor, &["marks"]);
+fn shard_that_accepts_the_guard_of_another_shard_is_caught() {
+    is_caught_by(Extra::GuardedWrites, InjectedBug::ForeignGuardAccepted, &["guards"]);
+}
+
+#[test]
+fn guarded_write_without_the_shard_of_its_lock_is_caught() {
+    is_caught_by(Extra::GuardedWrites, InjectedBug::LockShardLeftOut, &["guards"]);
 }
 
 #[test]

@@ -59,7 +59,17 @@ pub(in crate::call) fn decode_commit(wire: pb::CommitRequest) -> Result<Op, Fail
     Ok(match wire.request.map(command_id) {
         None => Op::Intent(IntentOp::Commit { anchor, intents, part, guards, after }),
         Some(request) => {
-            let op = CommitOnceOp { request, succeeded, anchor, intents, part, guards, after };
+            // A commit that stores its results travels in the log's encoding.
+            let op = CommitOnceOp {
+                request,
+                succeeded,
+                stores_results: false,
+                anchor,
+                intents,
+                part,
+                guards,
+                after,
+            };
             Op::CommitOnce(Box::new(op))
         }
     })
