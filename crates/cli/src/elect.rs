@@ -63,7 +63,8 @@ impl ElectArgs {
         }
         let value = self.text.encoding().decode(value)?;
         let leader = unless_interrupted(&client, "campaigning", election.campaign(value)).await?;
-        let ended = self.supervised.run(&self.name, leader.into_holding(), &self.data).await;
+        let ended =
+            self.supervised.run(&self.name, leader.into_holding(), &client, &self.data).await;
         client.close().await;
         ended
     }

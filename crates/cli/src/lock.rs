@@ -75,7 +75,9 @@ impl LockArgs {
             }
         };
         let ended = match unless_interrupted(&client, "waiting for the lock", acquire).await? {
-            TryAcquireResult::Held(held) => self.supervised.run(&self.name, held, &self.data).await,
+            TryAcquireResult::Held(held) => {
+                self.supervised.run(&self.name, held, &client, &self.data).await
+            }
             TryAcquireResult::Busy(busy) => {
                 let (held, waiting) = (busy.held, busy.waiting);
                 note!("lock {} is taken: {held} holding, {waiting} waiting", self.name);

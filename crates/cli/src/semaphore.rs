@@ -76,7 +76,9 @@ impl SemaphoreArgs {
             }
         };
         let ended = match unless_interrupted(&client, "waiting for permits", acquire).await? {
-            TryAcquireResult::Held(held) => self.supervised.run(&self.name, held, &self.data).await,
+            TryAcquireResult::Held(held) => {
+                self.supervised.run(&self.name, held, &client, &self.data).await
+            }
             TryAcquireResult::Busy(busy) => {
                 let (held, waiting) = (busy.held, busy.waiting);
                 note!("semaphore {}: {held} holding, {waiting} waiting", self.name);

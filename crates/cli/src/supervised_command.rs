@@ -14,6 +14,7 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use atoll_base::Feature;
 use atoll_client::{Bytes, Client, Failure, HeldLock, LeaseState, Mode};
 use atoll_text::quantity;
 use clap::Args;
@@ -53,6 +54,7 @@ impl SupervisedCommandArgs {
         &self,
         name: &str,
         held: HeldLock,
+        client: &Client,
         data: &DataArgs,
     ) -> Result<Ended, Problem> {
         // On standard error, because standard output belongs to the child process.
@@ -66,7 +68,7 @@ impl SupervisedCommandArgs {
             Some((program, args)) => {
                 let mut command = Command::new(program);
                 command.args(args);
-                set_environment(&mut command, &held, data);
+                set_environment(&mut command, &held, client, data);
                 let mut received = signals();
                 let mut child = SupervisedCommand::start(command, None)?;
                 match child.supervise(&held, &mut received).await? {
@@ -106,7 +108,7 @@ fn shown(held: &HeldLock) -> String {
 }
 
 /// Passes the lock, its guard, inherited guards and the connection settings to the child.
-fn set_environment(command: &mut Command, held: &HeldLock, data: &DataArgs) {
+fn set_environment(command: &mut Command, held: &HeldLock, client: &Client, data: &DataArgs) {
     let token = held.token();
     command.envs(data.variables());
     command.env("ATOLL_LOCK_TOKEN", token.to_string());
@@ -115,7 +117,8 @@ fn set_environment(command: &mut Command, held: &HeldLock, data: &DataArgs) {
         true => command.env_remove("ATOLL_LOCK"),
         false => command.env("ATOLL_LOCK", OsStr::from_bytes(held.name())),
     };
-    if held.mode() == Mode::Exclusive {
+    // Under earlier formats, the holder with the largest token would shut out the other holders.
+    if held.mode() == Mode::Exclusive || client.catalog().format().has(Feature::OwnGuardsOnly) {
         command.envs(guard::variables_with(&held.guard(), &data.keyspace));
     }
 }

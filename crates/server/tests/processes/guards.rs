@@ -128,6 +128,9 @@ async fn holders_of_a_semaphore_write_in_any_order_until_each_releases() -> Resu
     second.release().await?;
     assert_lost(vec![late.put("x", "lost").await.map(drop)]);
     early.put("x", "still held").await?;
+
+    let said = done(&cluster, &["semaphore", "a", "--", "sh", "-c", "echo $ATOLL_GUARD"]).await;
+    assert!(said.contains("a=3@default"), "{said}");
     Ok(())
 }
 
