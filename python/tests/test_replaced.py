@@ -68,6 +68,18 @@ def test_reader_does_not_continue_in_the_new_keyspace(db, keys, new):
             reader.next()
 
 
+def test_stored_position_and_job_id_are_refused_in_the_new_keyspace(db, keys, new):
+    jobs = keys.stream("jobs")
+    with jobs.read() as reader:
+        reader.next()
+    [job] = jobs.list_jobs("mailer", "waiting").jobs
+    db.rename_keyspace(new.name, keys.name, replace=True)
+    with pytest.raises(atoll.Compacted, match="another stream"):
+        list(jobs.read(reader.position))
+    with pytest.raises(atoll.NotFound, match="another stream"):
+        jobs.cancel_job(job.id)
+
+
 def test_old_delivery_acknowledges_no_message_of_the_new_keyspace(db, keys, new):
     with keys.stream("jobs").consume("mailer") as first, new.stream("jobs").consume("mailer") as second:
         old, kept = first.next(), second.next()

@@ -1,7 +1,7 @@
 // What the handler of a runner gets, and the errors with which it decides about its job.
 
 import type { Delivery } from "./delivery.js";
-import { postponementOf } from "./jobs.js";
+import { jobIdOf, postponementOf } from "./jobs.js";
 import { Message } from "./message.js";
 import type { Stream } from "./stream.js";
 import { type Duration, durationMs, epochMs, isDuration, type Time } from "./time.js";
@@ -14,17 +14,19 @@ export class Job extends Message {
   readonly failures: number;
   /** Most handlers never ask for the signal, and making one takes several microseconds. */
   #controller: AbortController | undefined;
+  readonly #job: string;
 
   /** @internal */
   constructor(stream: Stream, delivery: Delivery) {
     super(delivery.wire.message, delivery.partition);
     this.stream = stream;
     this.failures = delivery.failures;
+    this.#job = delivery.wire.job;
   }
 
-  /** Such as "17", or "3:17" in partition 3. */
+  /** The id that `publishJob` has returned. */
   get id(): string {
-    return this.partition === undefined ? String(this.offset) : [this.partition, this.offset].join(":");
+    return jobIdOf({ job: this.#job, partition: this.partition, offset: this.offset });
   }
 
   /** Aborts when the job is lost, or the grace period has ended. The handler's result is then ignored. */

@@ -19,7 +19,7 @@ const PAGE_ITEMS_MAX = 1000;
 export type QueuedJobState = "waiting" | "delayed" | "in_progress" | "retrying" | "dead";
 
 export interface PublishedJob {
-  /** Such as "17", or "3:17" in partition 3. */
+  /** Names the job in its stream. It is refused after the stream was restored, or deleted and created again. */
   id: string;
   /** The message's own `id` was known, or a job of its name has kept it out. The job is the original one. */
   duplicate: boolean;
@@ -86,8 +86,13 @@ export function jobOutcome({ outcome, job }: wire.JobOutcome): JobOutcome {
 }
 
 /** @internal */
-export function publishedJob({ partition, offset, duplicate }: wire.PublishedMessage): PublishedJob {
-  return { id: partition === undefined ? String(offset) : [partition, offset].join(":"), duplicate };
+export function publishedJob(published: wire.PublishedMessage): PublishedJob {
+  return { id: jobIdOf(published), duplicate: published.duplicate };
+}
+
+/** @internal Nodes of 0.5.0 send no id. */
+export function jobIdOf({ job, partition, offset }: Omit<wire.PublishedMessage, "duplicate">): string {
+  return job || (partition === undefined ? String(offset) : [partition, offset].join(":"));
 }
 
 /** @internal */

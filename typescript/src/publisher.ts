@@ -14,7 +14,7 @@ import { endOfTurn, ignore } from "./waiting.js";
 /** A stream knows an id for two minutes, so a later repeat could store the message twice. */
 const PUBLISH_MS_MAX = 100_000;
 
-type NewMessage = Fields<NewStreamMessage> & { dueAtMs?: bigint };
+type NewMessage = Fields<NewStreamMessage> & { dueAtMs?: bigint; needsJobId?: boolean };
 type NamedJob = { name: Buffer; keepExisting: boolean; message: Fields<NewStreamMessage>; dueAtMs: bigint | undefined };
 /** A message that waits for earlier ones of its key. */
 type Waiting = { message: NewMessage; deadline: number; signal: AbortSignal | undefined };
@@ -39,9 +39,9 @@ export class Publisher {
   async publish(message: NewMessage, options: CallOptions) {
     const hasId = Boolean(message.id?.length);
     if (!hasId) message.id = bytes(randomUUID());
-    const { offset, partition, duplicate } = await this.#inOrder(message, options);
+    const { offset, partition, duplicate, job } = await this.#inOrder(message, options);
     this.#isUnpartitioned = partition === undefined;
-    return { offset, partition, duplicate: duplicate && hasId };
+    return { offset, partition, duplicate: duplicate && hasId, job };
   }
 
   /** The calls with one name keep their order, so that the last one's job stays. */
@@ -65,10 +65,10 @@ export class Publisher {
     // The id of a job that was kept out is not stored, so a further transaction must not come after later calls.
     if (limits.place) limits.place.mayBeFollowed = !job.keepExisting;
     const step = { publishNamed: { stream: this.#name.stream, job } };
-    const [published] = await this.#transact([step], {
-      ...limits,
-      timeoutMs: Math.min(limits.timeoutMs, PUBLISH_MS_MAX),
-    });
+    const [published] = await this.#transact(
+      { then: [step], jobIds: true },
+      { ...limits, timeoutMs: Math.min(limits.timeoutMs, PUBLISH_MS_MAX) },
+    );
     const { id, duplicate } = publishedJob(published as PublishedMessage);
     return { id, duplicate: duplicate && (hasId || job.keepExisting) };
   }
@@ -154,23 +154,27 @@ export class Publisher {
     const { keyspace, stream } = this.#name;
     const { signal, place, endsAt } = options;
     const limits = { signal, place, endsAt, timeoutMs: Math.min(this.#connection.timeoutOf(options), PUBLISH_MS_MAX) };
+    const jobIds = messages.some((it) => it.needsJobId);
     if (this.#guards.length === 0 && messages[0]?.dueAtMs === undefined) {
-      return (await this.#connection.write(Streams.publish, { keyspace, stream, messages }, limits)).messages;
+      return (await this.#connection.write(Streams.publish, { keyspace, stream, messages, jobIds }, limits)).messages;
     }
     const stepOf = (message: NewMessage): Fields<TxnStep> =>
       message.dueAtMs === undefined
         ? { publish: { stream, messages: [message] } }
         : { publishAt: { stream, message, dueAtMs: message.dueAtMs } };
-    return this.#transact(messages.map(stepOf), limits);
+    return this.#transact({ then: messages.map(stepOf), jobIds }, limits);
   }
 
-  async #transact(then: Fields<TxnStep>[], limits: RepeatOptions & { timeoutMs: number }): Promise<PublishedMessage[]> {
+  async #transact(
+    { then, jobIds }: { then: Fields<TxnStep>[]; jobIds: boolean },
+    limits: RepeatOptions & { timeoutMs: number },
+  ): Promise<PublishedMessage[]> {
     const deadline = performance.now() + limits.timeoutMs;
     const parts = [{ keyspace: this.#name.keyspace, guards: this.#guards, then }];
     // The repeat of a transaction has no results. A further one finds the messages' ids, and returns their offsets.
     for (let isStored = false; ; isStored = true) {
       try {
-        const { txn } = await this.#connection.command(Kv.transact, { parts }, limits);
+        const { txn } = await this.#connection.command(Kv.transact, { parts, jobIds }, limits);
         if (txn?.results.length) return txn.results.map((it) => PublishedMessage.create(it.publish?.messages[0]));
       } catch (error) {
         throw isStored ? withOutcome(error, "yes") : error;

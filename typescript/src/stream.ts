@@ -30,7 +30,10 @@ export interface StreamOptions extends CallOptions {
 
 /** The timeout applies to the start. The signal ends the reader at any time. */
 export interface ReadOptions extends CallOptions {
-  /** An offset, or the `position` of an earlier reader. By default the first message that is kept. */
+  /**
+   * An offset, or the `position` of an earlier reader. By default the first message that is kept. A position fails with
+   * a `CompactedError` after the stream was restored, or deleted and created again.
+   */
   from?: bigint | string;
   /** Waits for further messages instead of ending at the last one. */
   follow?: boolean;
@@ -99,7 +102,8 @@ export class Stream {
     options: PublishOptions & CallOptions = {},
   ): Promise<{ offset: bigint; partition: number | undefined; duplicate: boolean }> {
     checkOptions(options, [...PUBLISH, ...CALL]);
-    return this.#publisher.publish(newMessage(body, options), options);
+    const { offset, partition, duplicate } = await this.#publisher.publish(newMessage(body, options), options);
+    return { offset, partition, duplicate };
   }
 
   /** As `publish`, and returns the id of the job. */
@@ -187,7 +191,8 @@ export class Stream {
     return {
       messages: info.messages ?? info.next - info.first,
       bytes: info.bytes,
-      end: ends.join() || String(info.next),
+      // Nodes of 0.5.0 send no end.
+      end: info.end || ends.join() || String(info.next),
       consumers: info.consumers.map(({ name, waiting, held, paused, failures, workers }) => {
         return { name: name.toString(), waiting, held, retrying: paused, paused, failures, workers };
       }),
@@ -309,7 +314,7 @@ export class Stream {
     const message = newMessage(body, options);
     const naming = jobs.namingOf(options);
     if (naming) return this.#publisher.publishNamed({ ...naming, message, dueAtMs }, options);
-    return jobs.publishedJob(await this.#publisher.publish({ ...message, dueAtMs }, options));
+    return jobs.publishedJob(await this.#publisher.publish({ ...message, dueAtMs, needsJobId: true }, options));
   }
 
   /** A purge that may have happened is not repeated, because that would remove later jobs too. */
@@ -343,17 +348,20 @@ export class Reader extends Feed<Message> {
   readonly #options: ReadOptions;
   /** The next offset of each partition. Without partitions, the only key is undefined. */
   readonly #offsets = new Map<number | undefined, bigint>();
+  /** "@" and the id of the stream, which only nodes read. It is empty before cluster format 8. */
+  #suffix: string;
 
   /** @internal */
   constructor(connection: Connection, name: StreamName, options: ReadOptions) {
     const from = String(options.from ?? "");
-    if (!/^(\d*|\d+:\d+(,\d+:\d+)*)$/.test(from)) {
+    if (!/^((\d+|\d+:\d+(,\d+:\d+)*)(@\w+)?)?$/.test(from)) {
       throw invalid(`from is ${from}, but must be an offset or a position such as 0:17,1:4`);
     }
     super(connection, options.signal);
     this.#name = name;
     this.#options = options;
-    for (const [, partition, offset = ""] of from.matchAll(/(?:(\d+):)?(\d+)/g)) {
+    this.#suffix = suffixOf(from);
+    for (const [, partition, offset = ""] of from.replace(this.#suffix, "").matchAll(/(?:(\d+):)?(\d+)/g)) {
       this.#offsets.set(partition === undefined ? undefined : Number(partition), BigInt(offset));
     }
   }
@@ -361,7 +369,7 @@ export class Reader extends Feed<Message> {
   /** A reader that starts here begins with the message after the last one of this reader. */
   get position(): string {
     const parts = [...this.#offsets].map(([at, next]) => (at === undefined ? next : `${at}:${next}`));
-    return parts.join();
+    return parts.join() + this.#suffix;
   }
 
   /** @internal */
@@ -370,12 +378,13 @@ export class Reader extends Feed<Message> {
     let birth: bigint | undefined;
     const pages = this.follow(Streams.read, this.#options, () => {
       const offset = this.#offsets.get(undefined);
-      const from = offset === undefined ? { position: this.position } : { offset, birth };
-      return { ...this.#name, ...from, follow: this.#options.follow };
+      const from = offset === undefined || this.#suffix ? { position: this.position } : { offset };
+      return { ...this.#name, ...from, birth, follow: this.#options.follow };
     });
     for await (const page of pages) {
       if (page.heartbeat) continue;
       birth = page.birth;
+      this.#suffix = suffixOf(page.position);
       for (const message of page.messages) {
         this.#offsets.set(page.partition, message.offset + 1n);
         yield new Message(message, page.partition);
@@ -383,4 +392,8 @@ export class Reader extends Feed<Message> {
       this.#offsets.set(page.partition, page.resume);
     }
   }
+}
+
+function suffixOf(position: string): string {
+  return /@.*/.exec(position)?.[0] ?? "";
 }

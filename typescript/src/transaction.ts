@@ -90,6 +90,7 @@ export class Transaction {
   #results: (() => Map<Fields<wire.TxnStep>, wire.TxnStepResult | undefined>) | undefined;
   #readCount = 0;
   #hasEnded = false;
+  #needsJobIds = false;
 
   /** @internal */
   constructor(connection: Connection, options: CallOptions) {
@@ -166,6 +167,7 @@ export class Transaction {
       : { publish: { stream: name, messages: [message] } };
     const step = naming ? { publishNamed: { stream: name, job: { ...naming, message, ...due } } } : unnamed;
     const result = this.#addStep(stream, step);
+    this.#needsJobIds = true;
     return {
       get duplicate() {
         return Boolean(result().publish?.messages[0]?.duplicate);
@@ -258,7 +260,8 @@ export class Transaction {
     if (writes) parts[0]?.guards.push(...this.#guards);
     if (what === "all") this.deliveries.forEach((delivery) => delivery.onCommit(true));
     try {
-      const response = await this.#connection.command(Kv.transact, { parts, priority }, this.#options);
+      const request = { parts, priority, jobIds: this.#needsJobIds };
+      const response = await this.#connection.command(Kv.transact, request, this.#options);
       if (response.txn?.succeeded && writes) {
         const { results } = response.txn;
         // Most transactions never ask for them.

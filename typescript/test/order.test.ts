@@ -305,10 +305,11 @@ test("steady jobs of one name go together, and the last one stays", async (conte
     [["debounced", COUNT]],
   );
   const own = (await guarded(db.keyspace())).stream(stream.name.stream);
-  const calls = [own.cancelNamedJob("debounced"), own.publishJob("", { name: "debounced" })];
-  assert.deepEqual(await Promise.all(calls), [
-    { outcome: "done", id: "60" },
-    { id: "61", duplicate: false },
+  const results = Promise.all([own.cancelNamedJob("debounced"), own.publishJob("", { name: "debounced" })]);
+  const [, streamId] = (await stream.info()).end.split("@");
+  assert.deepEqual(await results, [
+    { outcome: "done", id: `60@${streamId}` },
+    { id: `61@${streamId}`, duplicate: false },
   ]);
 });
 

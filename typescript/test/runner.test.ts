@@ -73,9 +73,10 @@ test("an exception fails its job with all its causes, and is reported", async ()
     `Error: ${"x".repeat(505)}; cause: why`,
     "17",
   ]);
+  const [, streamId] = (await stream.info()).end.split("@");
   assert.deepEqual(
     reported,
-    thrown.map((it, index) => [it, String(index + 1)]),
+    thrown.map((it, index) => [it, `${index + 1}@${streamId}`]),
   );
 });
 
@@ -129,7 +130,7 @@ test("a handler is told when its hold has passed, and counts until it ends", asy
   await using _runner = await stream.work((job) => (jobs.push(job), opened), { holdMs: 100, tries: 1, ...quiet });
   assert.equal((await lastErrors(stream, 1)).length, 1);
   await until(() => jobs[0]?.signal.aborted);
-  assert.match(jobs[0]?.signal.reason.message, /job 1 is lost: its hold of 100 ms has passed/);
+  assert.match(jobs[0]?.signal.reason.message, /job 1@\w+ is lost: its hold of 100 ms has passed/);
   assert.equal(jobs.length, 1);
   open();
   await until(() => jobs.length === 2);
@@ -143,7 +144,7 @@ test("a handler is told when its stream is deleted, and the runner goes on with 
   await using _runner = await stream.work(handler, { ttlMs: 4000, onError: (error) => errors.push(String(error)) });
   await until(() => bodies.length > 0);
   await run(ATOLL, ["stream", "delete", String(stream.name.stream), "--endpoints", node]);
-  await until(() => errors.some((it) => /job 1 is lost: .*not found/.test(it)));
+  await until(() => errors.some((it) => /job 1@\w+ is lost: .*not found/.test(it)));
   await stream.create({ work: true });
   await stream.publish("new");
   await until(() => bodies.includes("new"));

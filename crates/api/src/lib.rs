@@ -18,6 +18,7 @@
 //! - [`control_op`], [`consumer_control`], [`schedule`], [`unused_times`]: the pauses, limits and
 //!   schedules of streams.
 //! - [`queue_op`], [`queued_job`]: single jobs of a queue.
+//! - [`stream_id`]: tells a stream from an earlier one with its name.
 //! - [`stream_view`]: how a backup reads the streams of a shard at one moment.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
@@ -62,6 +63,7 @@ pub mod resource;
 pub mod schedule;
 pub mod shape_op;
 pub mod stream_codec;
+pub mod stream_id;
 pub mod stream_op;
 pub mod stream_view;
 pub mod unused_times;

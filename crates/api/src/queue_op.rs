@@ -156,6 +156,9 @@ mod tests {
         let job = QueuedJobId::dead(None, 7);
         assert_eq!(bytes_of(&QueueOp::Cancel(job)), [1, 1, 0, 7]);
         assert_eq!(bytes_of(&QueueOp::RunNow(job)), [2, 1, 0, 7]);
+        let whole = QueueOp::Cancel("dead:7@0000000500000006".parse().unwrap());
+        assert_eq!(bytes_of(&whole), [1, 3, 0, 7, 5, 6]);
+        assert_eq!(QueueOp::decode(&mut Reader::new(bytes_of(&whole).into())), Ok(whole));
         assert_eq!(bytes_of(&QueueOp::Purge { from: job, before: 9 }), [3, 1, 0, 7, 9]);
         assert_eq!(
             bytes_of(&QueueOp::PublishAt { messages: vec![], due: Timestamp(9) }),

@@ -3,19 +3,27 @@
 use std::fmt;
 use std::str::FromStr;
 
-use atoll_base::{Code, Failure, LeaseId, codec};
+use atoll_base::codec::{DecodeError, Field, Reader, Writer};
+use atoll_base::{Code, Failure, Feature, LeaseId, codec};
 
 use crate::message::Message;
+use crate::stream_id::StreamId;
 
 /// Bytes of a job's last error. A longer text is cut at the end of a character.
 pub const JOB_ERROR_BYTES_MAX: usize = 1024;
 /// Jobs of one page.
 pub const JOBS_PER_PAGE_MAX: u64 = 1000;
 
-/// Names a job within its stream, until the stream is deleted, or restored from a backup that is older
-/// than the job. A job gets a new id when it becomes a dead letter, and when that is retried.
+/// The flags with which the encoding of an id begins.
+const IS_DEAD: u8 = 1;
+const HAS_STREAM_ID: u8 = 2;
+
+/// Names a job. A job gets a new id when it becomes a dead letter, and when that is retried.
 ///
-/// As text: `17`, or `3:17` in partition 3. That of a dead letter begins with `dead:`.
+/// As text: `17`, or `3:17` in partition 3. That of a dead letter begins with `dead:`. From cluster
+/// format 8 on, the ids that calls return end with `@` and the id of their stream. They are refused
+/// with `NotFound` after the stream was restored, or deleted and created again. An id without that
+/// suffix means the job that has its offset now, and is not equal to the job's whole id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub struct QueuedJobId {
@@ -25,6 +33,9 @@ pub struct QueuedJobId {
     pub partition: Option<u32>,
     /// The offset of its message.
     pub offset: u64,
+    /// The stream or partition. For a dead letter, it is the one in which the job has failed.
+    #[doc(hidden)]
+    pub stream_id: Option<StreamId>,
 }
 
 /// The state of a job at one consumer.
@@ -95,13 +106,39 @@ impl QueuedJobId {
     /// The id of the message with this partition and offset.
     #[must_use]
     pub fn new(partition: Option<u32>, offset: u64) -> Self {
-        Self { is_dead: false, partition, offset }
+        Self { is_dead: false, partition, offset, stream_id: None }
     }
 
     /// The id of the message with this partition and offset in the dead-letter stream.
     #[must_use]
     pub fn dead(partition: Option<u32>, offset: u64) -> Self {
-        Self { is_dead: true, partition, offset }
+        Self { is_dead: true, partition, offset, stream_id: None }
+    }
+
+    /// The id of the same offset in this stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_stream(self, stream_id: Option<StreamId>) -> Self {
+        Self { stream_id, ..self }
+    }
+
+    /// The refusal of this id by a stream with another id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_another_stream(self, stream: &[u8]) -> Failure {
+        let stream = stream.escape_ascii();
+        let text = format!(
+            "job {self} is of another stream: {stream} may have been restored, or deleted and \
+             created again"
+        );
+        Failure::new(Code::NotFound, text)
+    }
+
+    /// What a command with this id needs of the cluster's format.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn feature(self) -> Feature {
+        if self.stream_id.is_some() { Feature::StreamIds } else { Feature::QueuedJobs }
     }
 
     /// The id within its partition. `count` is the number of the stream's partitions, or 0.
@@ -125,7 +162,8 @@ impl fmt::Display for QueuedJobId {
         if let Some(partition) = self.partition {
             write!(f, "{partition}:")?;
         }
-        write!(f, "{}", self.offset)
+        write!(f, "{}", self.offset)?;
+        self.stream_id.map_or(Ok(()), |id| write!(f, "@{id}"))
     }
 }
 
@@ -133,18 +171,26 @@ impl FromStr for QueuedJobId {
     type Err = Failure;
 
     fn from_str(text: &str) -> Result<Self, Failure> {
-        let invalid = |_: std::num::ParseIntError| {
+        let parse = || {
+            let (rest, stream_id) = StreamId::split_from(text)?;
+            let of_dead = rest.strip_prefix("dead:");
+            let rest = of_dead.unwrap_or(rest);
+            let (partition, offset) = match rest.split_once(':') {
+                Some((partition, offset)) => (Some(partition.parse().ok()?), offset),
+                None => (None, rest),
+            };
+            Some(Self {
+                is_dead: of_dead.is_some(),
+                partition,
+                offset: offset.parse().ok()?,
+                stream_id,
+            })
+        };
+        parse().ok_or_else(|| {
             let text =
                 format!("\"{text:.64}\" is not the id of a job, such as 17, 3:17 or dead:17");
             Failure::new(Code::InvalidArgument, text)
-        };
-        let of_dead = text.strip_prefix("dead:");
-        let rest = of_dead.unwrap_or(text);
-        let (partition, offset) = match rest.split_once(':') {
-            Some((partition, offset)) => (Some(partition.parse().map_err(invalid)?), offset),
-            None => (None, rest),
-        };
-        Ok(Self { is_dead: of_dead.is_some(), partition, offset: offset.parse().map_err(invalid)? })
+        })
     }
 }
 
@@ -172,7 +218,7 @@ impl QueuedJob {
     pub fn new(state: QueuedJobState, message: Message) -> Self {
         let is_dead = state == QueuedJobState::Dead;
         Self {
-            id: QueuedJobId { is_dead, partition: None, offset: message.offset },
+            id: QueuedJobId { is_dead, ..QueuedJobId::new(None, message.offset) },
             state,
             message,
             failures: 0,
@@ -218,7 +264,27 @@ pub fn cut_error(text: &str) -> &str {
     &text[..text.floor_char_boundary(JOB_ERROR_BYTES_MAX)]
 }
 
-codec! { struct QueuedJobId { is_dead, partition, offset } }
+impl Field for QueuedJobId {
+    fn write_field(&self, w: &mut Writer) {
+        let flag = |on: bool, bit: u8| if on { bit } else { 0 };
+        w.u8(flag(self.is_dead, IS_DEAD) | flag(self.stream_id.is_some(), HAS_STREAM_ID));
+        w.field(&self.partition).field(&self.offset);
+        if let Some(id) = &self.stream_id {
+            w.field(id);
+        }
+    }
+
+    fn read_field(r: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+        let flags = r.flags("job flags", IS_DEAD | HAS_STREAM_ID)?;
+        Ok(Self {
+            is_dead: flags & IS_DEAD != 0,
+            partition: r.field("job partition")?,
+            offset: r.field("job offset")?,
+            stream_id: (flags & HAS_STREAM_ID != 0).then(|| r.field("stream id")).transpose()?,
+        })
+    }
+}
+
 codec! { enum QueuedJobState {
     0 => Waiting, 1 => Delayed, 2 => InProgress, 3 => Retrying, 4 => Dead,
 } }
@@ -233,16 +299,16 @@ mod tests {
 
     #[test]
     fn job_ids_round_trip() {
-        for text in ["17", "3:17", "dead:17", "dead:3:17"] {
+        for text in ["17", "3:17", "dead:17", "dead:3:17", "dead:3:17@0123456789abcdef"] {
             assert_eq!(text.parse::<QueuedJobId>().unwrap().to_string(), text);
         }
-        for bad in ["", "dead", "3:", "1:2:3", "-1"] {
+        for bad in ["", "dead", "3:", "1:2:3", "-1", "1@", "1@ab", "@0123456789abcdef"] {
             assert!(bad.parse::<QueuedJobId>().is_err(), "{bad}");
         }
     }
 
     #[test]
     fn fuzz_queued_job_id() {
-        atoll_fuzz::check_text(&["dead:3:17"], str::parse::<QueuedJobId>);
+        atoll_fuzz::check_text(&["dead:3:17", "1@0123456789abcdef"], str::parse::<QueuedJobId>);
     }
 }

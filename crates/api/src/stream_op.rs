@@ -557,6 +557,8 @@ pub struct Delivery {
     pub is_suspect: bool,
     /// The consumer has a rate, so the worker should report at once when its program gets it.
     pub is_rate_limited: bool,
+    /// The [checksum](crate::stream_id::stream_checksum) in the ids of the stream's jobs.
+    pub stream_checksum: u32,
 }
 
 /// The state of a delivery.

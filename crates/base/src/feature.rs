@@ -390,6 +390,8 @@ features! {
     V8 {
         /// The reference to a compressed value has the checksum of the uncompressed bytes too.
         UncompressedChecksums = "checksums of uncompressed values",
+        /// Positions and the ids of jobs end with the id of their stream.
+        StreamIds = "ids of streams",
         /// A transaction of etcd's API is refused if one of its ranges does not fit into a page.
         WholeEtcdRanges = "transactions with whole ranges",
         /// Nodes run barriers, by which a scan reads several shards at one moment.

@@ -59,7 +59,7 @@ pub(super) struct ConsumeArgs {
     /// Acknowledgement timeout, for example 10m: the command is ended and the delivery has failed
     #[arg(long, value_name = "TIME", value_parser = quantity::time)]
     hold: Option<Duration>,
-    /// Start offset of a new consumer, or with partitions a position such as 0:17,1:4 [default: the
+    /// Start offset of a new consumer, or a position that stream read has printed [default: the
     /// start of a work stream, otherwise the end]
     #[arg(long, value_name = "OFFSET", value_parser = Start::parse)]
     from: Option<Start>,

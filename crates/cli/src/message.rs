@@ -131,7 +131,7 @@ pub(super) enum Start {
 
 impl Start {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        match text.contains(':') {
+        match text.contains([':', '@']) {
             true => text.parse::<StreamPosition>().map(Self::Position).map_err(|it| it.message),
             false => text.parse::<u64>().map(Self::Offset).map_err(|error| error.to_string()),
         }

@@ -150,7 +150,7 @@ struct UpdateArgs {
 struct ReadArgs {
     #[command(flatten)]
     at: StreamName,
-    /// Start at this offset, or with partitions at a position such as 0:17,1:4 [default: the first
+    /// Start at this offset, or at a position that an earlier read has printed [default: the first
     /// message]
     #[arg(long, value_name = "OFFSET", value_parser = Start::parse, conflicts_with = "since")]
     from: Option<Start>,
@@ -264,6 +264,7 @@ fn age_limit(text: &str) -> Result<u64, String> {
 impl ReadArgs {
     async fn run(self) -> Result<(), Problem> {
         let mut read = self.at.stream_to(Intent::Read).await?.read();
+        let reads_part = self.from.is_some() || self.limit.is_some();
         read = match self.from {
             Some(Start::Offset(offset)) => read.from(offset),
             Some(Start::Position(position)) => read.resume(position),
@@ -295,15 +296,16 @@ impl ReadArgs {
                 print(&mut printer, (&message, partition), encoding, self.at.data.format())?;
                 left -= 1;
                 if left == 0 {
-                    stopped_at = partition.map(|it| (it, message.offset + 1));
+                    stopped_at = Some((partition, message.offset + 1));
                     break;
                 }
             }
             printer.flush()?;
         }
-        if let Some(position) = reader.position() {
+        let has_partitions = reader.partition().is_some();
+        if let Some(position) = reader.position().filter(|_| reads_part || has_partitions) {
             let position =
-                stopped_at.into_iter().fold(position, |it, (at, next)| it.with(at, next));
+                stopped_at.into_iter().fold(position, |it, (at, next)| it.with_next(at, next));
             note!("atoll: continue with --from {position}");
         }
         Ok(())

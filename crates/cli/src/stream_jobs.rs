@@ -39,7 +39,7 @@ pub(super) struct JobsArgs {
 pub(super) struct JobName {
     #[command(flatten)]
     at: StreamName,
-    /// Id of the job, such as 17, 3:17 or dead:17
+    /// Id of the job, or only its offset, such as 17, 3:17 or dead:17
     #[arg(value_parser = parse_job)]
     job: QueuedJobId,
 }
@@ -48,7 +48,7 @@ pub(super) struct JobName {
 pub(super) struct CancelArgs {
     #[command(flatten)]
     at: StreamName,
-    /// Id of the job, such as 17, 3:17 or dead:17
+    /// Id of the job, or only its offset, such as 17, 3:17 or dead:17
     #[arg(value_parser = parse_job, required_unless_present = "job_name")]
     job: Option<QueuedJobId>,
     /// Remove the waiting job with this name instead

@@ -4,8 +4,7 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{
-    Appended, Bytes, Code, Failure, Happened, NamedJob, NewMessage, PublishedJob, QueuedJobId,
-    Stream,
+    Bytes, Code, Failure, Happened, NamedJob, NewMessage, PublishedJob, QueuedJobId, Stream,
 };
 use atoll_text::quantity;
 use clap::Args;
@@ -90,15 +89,13 @@ impl PublishArgs {
             None => read_stdin()?,
         };
         let message = NewMessage { body, ..template };
-        for (partition, appended) in publisher.publish(&[message]).await? {
-            self.print(partition, appended)?;
-        }
-        Ok(())
+        publisher.publish(&[message]).await?.into_iter().try_for_each(|it| self.print(it))
     }
 
-    fn print(&self, partition: Option<u32>, appended: Appended) -> Result<(), Problem> {
-        let Appended { offset, duplicate } = appended;
-        let job = QueuedJobId::new(partition, offset).to_string();
+    fn print(&self, published: PublishedJob) -> Result<(), Problem> {
+        let PublishedJob { id, duplicate, .. } = published;
+        let QueuedJobId { partition, offset, .. } = id;
+        let job = id.to_string();
         let mut object = json!({ "offset": offset, "duplicate": duplicate, "job": job });
         let mut text =
             format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
@@ -124,10 +121,7 @@ struct Publisher {
 }
 
 impl Publisher {
-    async fn publish(
-        &mut self,
-        messages: &[NewMessage],
-    ) -> Result<Vec<(Option<u32>, Appended)>, Failure> {
+    async fn publish(&mut self, messages: &[NewMessage]) -> Result<Vec<PublishedJob>, Failure> {
         let first = self.send(messages).await;
         let is_wrong_name = first.as_ref().is_err_and(|it| {
             it.happened == Happened::No
@@ -141,15 +135,13 @@ impl Publisher {
         }
     }
 
-    async fn send(&self, messages: &[NewMessage]) -> Result<Vec<(Option<u32>, Appended)>, Failure> {
+    async fn send(&self, messages: &[NewMessage]) -> Result<Vec<PublishedJob>, Failure> {
         if self.due.is_none() && self.name.is_none() {
-            return self.stream.publish_with_partitions(messages.to_vec()).await;
+            return self.stream.publish_jobs(messages.to_vec()).await;
         }
         let mut all = Vec::new();
         for message in messages {
-            let job = self.send_job(message.clone()).await?;
-            let appended = Appended { offset: job.id.offset, duplicate: job.duplicate };
-            all.push((job.id.partition, appended));
+            all.push(self.send_job(message.clone()).await?);
         }
         Ok(all)
     }

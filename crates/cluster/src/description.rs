@@ -78,6 +78,8 @@ pub enum RequestRight<'a> {
     ShowLease(LeaseId),
     /// The permission to renew these leases.
     RenewLeases(&'a [LeaseId]),
+    /// The permission to read or to write this stream.
+    ReadOrWrite(&'a Bytes),
     /// Any permission on each key. A transaction may lock the keys that it only reads, too.
     Reserve(&'a Reservation),
 }
@@ -277,6 +279,11 @@ impl<'a> RequestDescription<'a> {
             StreamQuery::Info { stream, .. } | StreamQuery::Controls { stream, .. } => {
                 Self { is_charged: false, ..read("ReadStream", stream) }
             }
+            StreamQuery::Birth { stream, .. } => Self {
+                keys: RequestKeys::Stream(stream),
+                partition_right: PartitionRight::ReadOrWrite,
+                ..Self::internal(RequestRight::ReadOrWrite(stream))
+            },
             StreamQuery::List => Self {
                 partition_right: PartitionRight::ReadSomeKey,
                 is_filtered: true,

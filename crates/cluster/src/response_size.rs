@@ -50,7 +50,7 @@ impl StreamQueryResponse {
             }
             Self::Jobs(found) => found.cost(),
             Self::Controls(controls) => controls.cost(),
-            Self::Pull(_) | Self::Info(_) => 0,
+            Self::Pull(_) | Self::Info(_) | Self::Birth(_) => 0,
         }
     }
 }

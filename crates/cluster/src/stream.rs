@@ -48,6 +48,13 @@ pub enum StreamQuery {
         /// The query.
         query: JobsQuery,
     },
+    /// The birth of the stream, which those who may only publish can ask for too. Since format 8.
+    Birth {
+        /// The stream.
+        stream: Bytes,
+        /// Unless this is 0, a stream that never had a message at this offset is not found.
+        reached: u64,
+    },
     /// The names of the shard's streams.
     List,
     /// A query for JetStream's API. A scan that waits gets empty `Deliveries` on timeout.
@@ -99,6 +106,7 @@ impl StreamQuery {
             | Self::Pull { stream, .. }
             | Self::Controls { stream, .. }
             | Self::Jobs { stream, .. }
+            | Self::Birth { stream, .. }
             | Self::Info { stream, .. } => Some(stream),
             Self::List | Self::Targets(_) => None,
         }
@@ -114,6 +122,7 @@ impl StreamQuery {
             Self::Info { .. }
             | Self::Controls { .. }
             | Self::Jobs { .. }
+            | Self::Birth { .. }
             | Self::List
             | Self::Pull { .. }
             | Self::Targets(_) => false,
@@ -139,6 +148,8 @@ pub enum StreamQueryResponse {
     Controls(StreamControls),
     /// Jobs, or their counts.
     Jobs(FoundJobs),
+    /// The birth of a stream.
+    Birth(u64),
     /// Names, in order.
     Names(Vec<Bytes>),
     /// The response to `Pull` or `Targets`.

@@ -666,6 +666,7 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
             consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
         }
         StreamQueryResponse::Jobs(found) => found.cost() as usize,
+        StreamQueryResponse::Birth(_) => 0,
         StreamQueryResponse::Controls(controls) => controls.cost() as usize,
         StreamQueryResponse::Pull(response) => response.cost() as usize,
         StreamQueryResponse::Names(names) => {

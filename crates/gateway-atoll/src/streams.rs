@@ -129,11 +129,18 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamPublishResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let messages = decode_new_messages(wire.messages);
-        let appended = keyspace.stream(wire.stream).publish_with_partitions(messages).await;
+        let stream = keyspace.stream(wire.stream);
+        if wire.job_ids {
+            let published = Box::pin(stream.publish_jobs(messages)).await.map_err(refused)?;
+            let messages = published.into_iter().map(jobs::encode_as_message).collect();
+            return Ok(Response::new(pb::StreamPublishResponse { messages }));
+        }
+        let appended = stream.publish_with_partitions(messages).await;
         let encode = |(partition, Appended { offset, duplicate })| pb::PublishedMessage {
             offset,
             duplicate,
             partition,
+            job: None,
         };
         let messages = appended.map_err(refused)?.into_iter().map(encode).collect();
         Ok(Response::new(pb::StreamPublishResponse { messages }))
@@ -167,11 +174,11 @@ impl streams_server::Streams for Services {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let pb::StreamInfoRequest { stream, counts_only, .. } = request.into_inner();
         let stream = keyspace.stream(stream);
-        let status =
-            if counts_only { stream.counts().await } else { stream.status_with_partitions().await };
-        let (total, partitions) = status.map_err(refused)?;
+        let (total, partitions, end) =
+            stream.status_with_end(counts_only).await.map_err(refused)?;
         Ok(Response::new(pb::StreamInfoResponse {
             subjects: stream.subjects(),
+            end: end.to_string(),
             partitions: partitions.into_iter().map(encode_stream_info).collect(),
             ..encode_stream_info(total)
         }))
@@ -314,7 +321,8 @@ impl streams_server::Streams for Services {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
         let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
-        jobs::run_schedule(&stream, wire.name).await.map(Response::new).map_err(refused_in(&stream))
+        let job = stream.run_schedule_as_job(&wire.name).await.map_err(refused_in(&stream))?;
+        Ok(Response::new(jobs::encode_published(job)))
     }
 
     async fn publish_job(
@@ -545,7 +553,7 @@ async fn send_messages(
         page.messages.truncate(count);
         left -= page.messages.len() as u64;
         let partition = reader.partition();
-        let position = reader.position().zip(partition).map(|(it, at)| it.with(at, resume));
+        let position = reader.position().map(|it| it.with_next(partition, resume));
         let position = position.map(|it| it.to_string()).unwrap_or_default();
         let page = atoll_transport::call::encode_messages(page, resume);
         out.send_and_pause(pb::StreamReadResponse { partition, position, ..page }).await?;

@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use atoll_api::refusal::keyspace_over_quota;
 use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
 use atoll_base::{Code, Failure, Feature, Timestamp};
-use atoll_client::{Keyspace, OnceResponse, TxnResponse};
+use atoll_client::{Client, Keyspace, OnceResponse, QueuedJobId, TxnResponse};
 use atoll_client_connection::ids::random;
 use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of, partition_of_name};
 use atoll_cluster::reservation::{Seniority, Tries};
@@ -14,6 +14,7 @@ use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_transport::call::{check_steps, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
+use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::Services;
@@ -31,7 +32,7 @@ pub(super) async fn run(
 ) -> Result<pb::TransactResponse, Status> {
     let client = &services.client;
     let login = login_of(&request)?;
-    let pb::TransactRequest { id, parts, outcome_only, keyspace_ids, priority } =
+    let pb::TransactRequest { id, parts, outcome_only, keyspace_ids, priority, job_ids } =
         std::mem::take(request.get_mut());
     let content = pb::TransactRequest { parts, ..Default::default() };
     let id = checked_id(services.id_for(id, &content))?;
@@ -63,6 +64,7 @@ pub(super) async fn run(
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
     // With `otherwise` steps, a transaction whose compares fail is not tried again.
     let tries = plan.otherwise.is_empty().then_some(tries);
+    let deadline = caller.deadline();
     let done = match outcome_only {
         true => caller.outcome_once(&plan, id).await.map_err(Refused::from),
         false => Box::pin(caller.commit_once(&plan, id, tries)).await,
@@ -77,8 +79,33 @@ pub(super) async fn run(
     let mut response = encode(done?, tries)?;
     if let Some(txn) = &mut response.txn {
         name_partitions(txn, &plan, client.catalog().partitioned());
+        if job_ids {
+            name_jobs(txn, &plan, client, deadline).await;
+        }
     }
     Ok(response)
+}
+
+/// Adds the job's id to the result of each publish, unless its partition is not known.
+async fn name_jobs(txn: &mut pb::TxnResponse, plan: &Plan, client: &Client, deadline: Instant) {
+    let steps = if txn.succeeded { &plan.then } else { &plan.otherwise };
+    let streams = client.catalog().partitioned().clone();
+    let mut jobs = Vec::new();
+    for ((keyspace, step), result) in steps.iter().zip(&mut txn.results) {
+        if let Some(step) = step.on_stream()
+            && let Some(pb::txn_step_result::Result::Publish(published)) = &mut result.result
+            && let Some(it) = published.messages.first_mut()
+            && (it.partition.is_some() || streams.visible(*keyspace, step.stream()).is_none())
+        {
+            let id = QueuedJobId::new(it.partition, it.offset);
+            jobs.push((*keyspace, step.stream(), id, &mut it.job));
+        }
+    }
+    let ids = jobs.iter_mut().map(|(keyspace, stream, id, _)| (*keyspace, *stream, id));
+    client.identify_jobs(ids.collect(), deadline).await;
+    for (.., id, text) in jobs {
+        *text = Some(id.to_string());
+    }
 }
 
 /// Adds the partition to the result of each publish whose name, key, subject or id has selected it.

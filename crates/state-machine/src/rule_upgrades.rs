@@ -46,6 +46,8 @@ impl ApplyBatch<'_> {
     }
 
     fn require_newest_rules(&mut self, feature: Option<Feature>) {
+        // A command with the id of a stream is applied alike under all rules.
+        let feature = feature.filter(|it| *it != Feature::StreamIds);
         if let Some(feature) = feature.filter(|it| it.format() >= ClusterFormat::V7) {
             self.require_rules(Feature::DatedChanges);
             self.require_rules(feature);

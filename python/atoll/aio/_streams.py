@@ -344,7 +344,7 @@ class Reader(Feed[Message]):
             logging.getLogger("atoll").warning("%s messages were removed before they were read", item[1] - self.skipped)
             self.skipped = item[1]
         message = Message(*item[0])
-        self.position = item[2] or str(message.offset + 1)
+        self.position = item[2]
         return message
 
 

@@ -24,7 +24,7 @@ from ..program import environment_for
 from .layouts import Layout, reshaping
 from .proxy import Proxy
 from .runner import STEP_SECONDS, Record, Refused, Runner
-from .table import Case, Step, applies, matches
+from .table import Case, JobId, Step, applies, matches
 
 RUNNERS_PER_LIBRARY = 3
 POLL_SECONDS = 0.1
@@ -155,6 +155,7 @@ class Run:
             "cli": lambda line: self._cli(line, name),
             "peek": lambda path, **fields: self._post(path, {"keyspace": name, **fields}),
             "now": time.time,
+            "whole": JobId,
             "keys": lambda scan: " ".join(it.key for it in scan.all()),
             "bodies": lambda reader: [it.body for it in reader.all()],
         }

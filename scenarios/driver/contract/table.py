@@ -30,6 +30,13 @@ class Case:
         return any(step.expression.startswith("net.") for step in self.steps)
 
 
+@dataclass
+class JobId:
+    """Matches the whole id of the job at an offset, such as `dead:1`, in any stream."""
+
+    offset: str
+
+
 def applies(part: Case | Step, library: str) -> bool:
     return part.languages is None or any(it in part.languages.split() for it in library.split("-"))
 
@@ -50,6 +57,8 @@ def matches(found: Any, expected: Any) -> bool:
     """A record may have more fields than expected, and `...` stands for any value."""
     if isinstance(expected, dict):
         return isinstance(found, dict) and all(it in found and matches(found[it], expected[it]) for it in expected)
+    if isinstance(expected, JobId):
+        return isinstance(found, str) and bool(re.fullmatch(expected.offset + "@[0-9a-f]{16}", found))
     if isinstance(expected, list):
         return isinstance(found, list) and len(found) == len(expected) and all(map(matches, found, expected))
     return expected is ... or (found == expected and isinstance(found, bool) == isinstance(expected, bool))

@@ -135,7 +135,7 @@ impl<'a> StepDescription<'a> {
             StreamStep::Fail { .. } => of(Some(Feature::JobErrors)),
             StreamStep::Reject { .. } => of(Some(Feature::RejectedJobs)),
             StreamStep::Postpone { .. } => of(Some(Feature::PostponedJobs)),
-            StreamStep::Cancel { .. } => of(Some(Feature::QueuedJobs)),
+            StreamStep::Cancel { job, .. } => of(Some(job.feature())),
             // It may cancel a job, so it needs the rights of a cancel.
             StreamStep::PublishNamed { job, .. } => Self {
                 added_bytes: Some(job.message.cost() as usize + job.name.len()),

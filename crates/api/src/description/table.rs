@@ -471,8 +471,12 @@ impl<'a> Description<'a> {
         let named =
             |space| Self { extension: Some(Feature::NamedJobs), ..base(Right::ReadWrite, space) };
         match op {
-            QueueOp::Cancel(_) | QueueOp::Purge { .. } => base(Right::ReadWrite, Space::Frees),
-            QueueOp::RunNow(_) => base(Right::ReadWrite, Space::Grows),
+            QueueOp::Cancel(job) | QueueOp::Purge { from: job, .. } => {
+                Self { extension: Some(job.feature()), ..base(Right::ReadWrite, Space::Frees) }
+            }
+            QueueOp::RunNow(job) => {
+                Self { extension: Some(job.feature()), ..base(Right::ReadWrite, Space::Grows) }
+            }
             QueueOp::PublishAt { messages, .. } => {
                 Self { messages, ..base(Right::Write, Space::Grows) }
             }

@@ -152,6 +152,21 @@ impl Keyspace {
             && self.inner().map.load().id_of(self.target()).is_ok_and(|now| now != id)
     }
 
+    /// Runs a call through a bound handle, and returns that handle too. Like any call, it starts
+    /// again if it had no effect because another keyspace has taken the name.
+    pub(crate) async fn in_one_keyspace<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        call: impl Fn(Self) -> F,
+    ) -> Result<(Self, T), Failure> {
+        loop {
+            let id = self.id().await?;
+            match call(self.bound_to(id)).await {
+                Err(failure) if self.has_moved_from(id, &failure) => {}
+                result => return Ok((self.bound_to(id), result?)),
+            }
+        }
+    }
+
     /// The id of the keyspace that this handle means, by the client's copy of the catalog.
     #[doc(hidden)]
     #[must_use]
@@ -245,7 +260,10 @@ impl Keyspace {
         self.client.inner()
     }
 
-    pub(crate) fn deadline(&self) -> Instant {
+    /// When a call through this handle that begins now runs out of time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
         match self.timeout {
             Some(timeout) => Instant::now() + timeout,
             None => self.client.default_deadline(),

@@ -102,7 +102,8 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the start offsets of a new consumer in the partitions that the position names.
+    /// Starts a new consumer at a reader's position. A position of another stream is refused with
+    /// `Compacted`, even if the consumer exists.
     pub fn from_position(mut self, position: StreamPosition) -> Self {
         self.position = position;
         self
@@ -151,8 +152,11 @@ impl ConsumerBuilder {
     fn join_parts(&self, record: Option<Partitions>) -> BoxFuture<'_, Result<Consumer, Failure>> {
         Box::pin(async move {
             let (builders, bytes_max) = match &record {
-                Some(record) => (self.divide(record)?, READ_AHEAD_BYTES_MAX as usize),
-                None if self.position == StreamPosition::default() => {
+                Some(record) => {
+                    self.stream.check_position(&self.position).await?;
+                    (self.divide(record)?, READ_AHEAD_BYTES_MAX as usize)
+                }
+                None if self.position.check(0, None).is_ok() => {
                     (vec![self.clone()], Semaphore::MAX_PERMITS)
                 }
                 None => {
@@ -239,6 +243,8 @@ impl ConsumerBuilder {
     pub(super) async fn join(&self) -> Result<Arc<Membership>, Failure> {
         let (home, keyspace) = (self.stream.home(), &self.stream.keyspace);
         loop {
+            // A worker that joins again may find another stream, and create its consumer there.
+            self.stream.check_position(&self.position).await?;
             let deadline = keyspace.deadline();
             let session =
                 lock_session(keyspace, &home, (self.ttl, Duration::ZERO), deadline).await?;
@@ -249,7 +255,7 @@ impl ConsumerBuilder {
                 consumer: self.consumer.clone(),
                 worker,
                 prefetch: self.prefetch,
-                from: self.from,
+                from: self.position.next_in(None).or(self.from),
                 by_key: self.by_key,
                 tries: self.tries,
                 hold_ms: self.hold_ms(),

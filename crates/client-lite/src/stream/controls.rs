@@ -9,11 +9,12 @@ use atoll_api::schedule::{LISTED_BYTES_MAX, Schedule, ScheduleStatus};
 use atoll_api::{Appended, Expiry, NewMessage, StreamOp, StreamReply};
 use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
 use atoll_client_connection::clock::millis;
-use atoll_cluster::catalog::partitions::{Partitions, partition_of};
+use atoll_cluster::catalog::partitions::{Partitions, partition_of, partition_of_name};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 
+use super::jobs::PublishedJob;
 use super::{Stream, partitions};
 use crate::kv::past;
 use crate::rpc::call::unexpected;
@@ -195,6 +196,17 @@ impl Stream {
             StreamReply::Published(mut all) if all.len() == 1 => Ok(all.remove(0)),
             other => Err(unexpected("a run of a schedule", &other)),
         }
+    }
+
+    /// For gateways: as [`Stream::run_schedule`], and returns the id of the job.
+    #[doc(hidden)]
+    pub async fn run_schedule_as_job(&self, name: &Bytes) -> Result<PublishedJob, Failure> {
+        let run = |it: Self| async move { it.run_schedule(name.clone()).await };
+        let (stream, appended) = self.in_one_keyspace(run).await?;
+        let partition = stream.known().map(|it| partition_of_name(name, it.count));
+        let mut job = PublishedJob::new(partition, appended);
+        stream.identify(vec![&mut job.id]).await;
+        Ok(job)
     }
 
     /// Returns the schedule with this name, if the stream has one.

@@ -122,7 +122,7 @@ impl Delivery {
     /// The id of the message as a job of its stream.
     #[must_use]
     pub fn job_id(&self) -> QueuedJobId {
-        QueuedJobId::new(self.partition, self.id.offset)
+        self.membership.stream.job_id_of(self.partition, &self.given)
     }
 
     /// Whether the consumer processes the messages of one key one at a time.

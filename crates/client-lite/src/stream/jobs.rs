@@ -9,7 +9,7 @@ use atoll_api::queued_job::{
 };
 use atoll_api::refusal::Refusal;
 use atoll_api::{Appended, NewMessage, Reply, StreamOp, StreamReply, is_dead_letters};
-use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Timestamp};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
@@ -45,12 +45,28 @@ impl PublishedJob {
 
 impl Stream {
     /// As [`Stream::publish`], and returns the id of the job. Concurrent calls are not batched, and are
-    /// ordered only by key; for many jobs use [`Stream::publish_with_partitions`] and [`QueuedJobId::new`].
+    /// ordered only by key; for many jobs use [`Stream::publish_jobs`].
     ///
     /// # Errors
     /// As [`Stream::publish`].
     pub async fn publish_job(&self, message: NewMessage) -> Result<PublishedJob, Failure> {
         self.publish_one_job(&message, None).await
+    }
+
+    /// As [`Stream::publish_all`], and returns the id of each job.
+    ///
+    /// # Errors
+    /// As [`Stream::publish_all`].
+    pub async fn publish_jobs(
+        &self,
+        messages: Vec<NewMessage>,
+    ) -> Result<Vec<PublishedJob>, Failure> {
+        let (messages, deadline) = (&messages, self.keyspace.deadline());
+        let publish = |it: Self| async move { it.publish_with_partitions(messages.clone()).await };
+        let (stream, all) = self.in_one_keyspace(publish).await?;
+        let mut jobs = Vec::from_iter(all.into_iter().map(|(at, it)| PublishedJob::new(at, it)));
+        stream.until(deadline).identify(jobs.iter_mut().map(|it| &mut it.id).collect()).await;
+        Ok(jobs)
     }
 
     /// As [`Stream::publish_job`], for a job that is due at `time` by the cluster's clock, instead of
@@ -97,8 +113,8 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// `NotFound` if the stream or the consumer does not exist, `InvalidArgument` unless `limit` is 1
-    /// to 1,000, `PreconditionFailed` for a consumer of JetStream or before cluster format 6;
+    /// `NotFound` if the stream or the consumer does not exist, or if `from` is of another stream.
+    /// `InvalidArgument` unless `limit` is 1 to 1,000, `PreconditionFailed` for a consumer of JetStream or before cluster format 6;
     /// otherwise as [`Keyspace::get`](crate::Keyspace::get).
     pub async fn list_jobs(
         &self,
@@ -112,37 +128,57 @@ impl Stream {
             let text = format!("limit is {limit} jobs, 1 to {JOBS_PER_PAGE_MAX} are allowed");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        self.require_queued_jobs().await?;
-        self.routed(|record| async move {
-            let record = record.as_ref();
-            let mut at = from.unwrap_or(QueuedJobId::new(record.map(|_| 0), 0));
-            at.is_dead = state == QueuedJobState::Dead;
-            let mut page = QueuedJobPage::default();
-            let mut bytes = 0;
-            for _ in 0..PAGE_QUERIES_MAX {
-                let (part, _) = self.locate_job(at, record)?;
-                let select = SelectJobs::List(state, limit - page.jobs.len() as u64);
-                let found = part.find_jobs(consumer, at.offset, select).await?;
-                bytes += found.cost();
-                for mut job in found.jobs {
-                    job.id.partition = at.partition;
-                    page.jobs.push(job);
-                }
-                at.offset = found.resume.unwrap_or(0);
-                if found.resume.is_none() {
-                    at.partition = at.partition.map(|it| it + 1);
-                    if at.partition == record.map(|it| it.count) {
-                        return Ok(page);
-                    }
-                }
-                if page.jobs.len() as u64 >= limit || bytes >= PAGE_BYTES_MAX {
-                    break;
-                }
+        self.require_feature(from.map_or(Feature::QueuedJobs, QueuedJobId::feature)).await?;
+        let list = |it: Self, record: Option<Partitions>| async move {
+            it.list_page(consumer, state, (from, limit), record.as_ref()).await
+        };
+        Ok(self.routed_in_one_keyspace(list).await?.1)
+    }
+
+    async fn list_page(
+        &self,
+        consumer: &Bytes,
+        state: QueuedJobState,
+        (from, limit): (Option<QueuedJobId>, u64),
+        record: Option<&Partitions>,
+    ) -> Result<QueuedJobPage, Failure> {
+        // The id is read before the jobs, so that no job gets the id of a later stream.
+        let start_of = |partition| async move {
+            let start = QueuedJobId::new(partition, 0);
+            Ok::<_, Failure>(start.in_stream(self.read_id(start, record).await?))
+        };
+        let mut at = start_of(from.map_or(record.map(|_| 0), |it| it.partition)).await?;
+        if let Some(from) = from {
+            if from.stream_id.is_some() && from.stream_id != at.stream_id {
+                return Err(from.of_another_stream(&self.name));
             }
-            page.next = Some(at);
-            Ok(page)
-        })
-        .await
+            at.offset = from.offset;
+        }
+        let mut page = QueuedJobPage::default();
+        let mut bytes = 0;
+        for _ in 0..PAGE_QUERIES_MAX {
+            let (part, _) = self.locate_job(at, record)?;
+            let select = SelectJobs::List(state, limit - page.jobs.len() as u64);
+            let found = part.find_jobs(consumer, at.offset, select).await?;
+            bytes += found.cost();
+            for mut job in found.jobs {
+                job.id.partition = at.partition;
+                job.id.stream_id = at.stream_id;
+                page.jobs.push(job);
+            }
+            let next_partition = at.partition.map(|it| it + 1);
+            match found.resume {
+                Some(offset) => at.offset = offset,
+                None if next_partition == record.map(|it| it.count) => return Ok(page),
+                None => at = start_of(next_partition).await?,
+            }
+            if page.jobs.len() as u64 >= limit || bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        at.is_dead = state == QueuedJobState::Dead;
+        page.next = Some(at);
+        Ok(page)
     }
 
     /// Counts a consumer's jobs in each state. If the stream has delayed jobs, this takes a request
@@ -170,7 +206,7 @@ impl Stream {
     /// finished it.
     ///
     /// # Errors
-    /// `NotFound` if the stream never had the job; `PreconditionFailed` if it is not a work stream, if
+    /// `NotFound` if the stream never had the job, as after a restore; `PreconditionFailed` if it is not a work stream, if
     /// it has JetStream's options or consumers, or before cluster format 6; otherwise as
     /// [`Keyspace::put`](crate::Keyspace::put).
     pub async fn cancel_job(&self, job: QueuedJobId) -> Result<JobOutcome, Failure> {
@@ -226,22 +262,40 @@ impl Stream {
             partition = offered.1;
             Some(offered.0)
         };
+        let keyspace = self.keyspace.known_id();
         let (mut turn, deadline) = self.keyspace.turn((&self.name, key), access, offer).await?;
-        if let Some(Sent::Applied(applied)) = Turn::take_sent(&mut turn) {
-            return Ok(PublishedJob::new(partition, publisher::appended(applied.reply)?));
-        }
-        let stream = self.until(deadline);
-        Turn::run(turn.as_ref(), pin!(stream.append_job(message, due))).await
+        let (stream, mut job) = match Turn::take_sent(&mut turn) {
+            Some(Sent::Applied(applied)) => {
+                let job = PublishedJob::new(partition, publisher::appended(applied.reply)?);
+                (self.of_group(keyspace), job)
+            }
+            _ => {
+                let stream = self.until(deadline);
+                Turn::run(turn.as_ref(), pin!(stream.append_job(message, due))).await?
+            }
+        };
+        // The next call on the key need not wait for the id.
+        drop(turn);
+        stream.until(deadline).identify(vec![&mut job.id]).await;
+        Ok(job)
     }
 
+    /// The handle for the ids of a call that a group has sent. `began_in` is the keyspace that had
+    /// the name when the call began, so no job gets the id of a later stream.
+    pub(super) fn of_group(&self, began_in: Option<KeyspaceId>) -> Self {
+        let id = began_in.or_else(|| self.keyspace.known_id());
+        id.map_or_else(|| self.clone(), |id| self.bound_to(id))
+    }
+
+    /// Returns the handle through which the job was published too.
     async fn append_job(
         &self,
         message: &NewMessage,
         due: Option<Timestamp>,
-    ) -> Result<PublishedJob, Failure> {
-        self.routed(|record| async move {
+    ) -> Result<(Self, PublishedJob), Failure> {
+        self.routed_in_one_keyspace(|stream, record| async move {
             let partition = record.as_ref().map(|it| spread_over(it.count)(message));
-            let (part, _) = self.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
+            let (part, _) = stream.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
             let op = publisher::publish_op(part.name.clone(), message.clone(), due);
             match part.command(op).await? {
                 StreamReply::Published(all) if all.len() == 1 => {
@@ -258,21 +312,25 @@ impl Stream {
         job: QueuedJobId,
         op: fn(QueuedJobId) -> QueueOp,
     ) -> Result<JobOutcome, Failure> {
-        self.require_queued_jobs().await?;
-        self.routed(|record| async move {
-            let (part, own) = self.locate_job(job, record.as_ref())?;
+        self.require_feature(job.feature()).await?;
+        self.keyspace.inner().check_cluster_of(&self.name, job)?;
+        let change = |stream: Self, record: Option<Partitions>| async move {
+            let (part, own) = stream.locate_job(job, record.as_ref())?;
             let op = StreamOp::Queue { stream: part.name.clone(), op: op(own) };
-            let reply = part.reply_to(op).await.map_err(|it| self.name_unknown_job(job, it))?;
-            match reply {
-                Reply::Queue(QueueReply::Changed(JobOutcome::Done(mut id))) => {
-                    id.partition = job.partition;
-                    Ok(JobOutcome::Done(id))
-                }
-                Reply::Queue(QueueReply::Changed(too_late)) => Ok(too_late),
+            match part.reply_to(op).await.map_err(|it| self.name_unknown_job(job, it))? {
+                Reply::Queue(QueueReply::Changed(outcome)) => Ok(outcome),
                 other => Err(unexpected("a change of a job", &other)),
             }
-        })
-        .await
+        };
+        let (stream, mut outcome) = self.routed_in_one_keyspace(change).await?;
+        if let JobOutcome::Done(id) = &mut outcome {
+            id.partition = job.partition;
+            // A dead letter that was named by its bare offset has been retried under a new id.
+            if *id != job && id.stream_id.is_none() {
+                stream.identify(vec![id]).await;
+            }
+        }
+        Ok(outcome)
     }
 
     /// A shard knows only the name of its partition, and the job's id in that partition.
@@ -281,7 +339,10 @@ impl Stream {
         if !is_unknown || job.partition.is_none() {
             return failure;
         }
-        let message = format!("stream {} never had job {job}", self.name.escape_ascii());
+        let message = match job.stream_id {
+            Some(_) => job.of_another_stream(&self.name).message,
+            None => format!("stream {} never had job {job}", self.name.escape_ascii()),
+        };
         Failure { message, ..failure }
     }
 

@@ -7,6 +7,7 @@ mod creation;
 mod delivery;
 mod drain;
 mod gateway;
+mod identity;
 mod jobs;
 mod membership;
 mod named_jobs;

@@ -101,12 +101,22 @@ impl Stream {
             Some(offered.0)
         };
         let key = (&self.name, &job.name);
+        let keyspace = self.keyspace.known_id();
         let (mut turn, deadline) = self.keyspace.turn(key, Some(Access::Write), offer).await?;
-        if let Some(Sent::Applied(applied)) = Turn::take_sent(&mut turn) {
-            return Ok(PublishedJob::new(partition, publisher::appended(applied.reply)?));
-        }
-        let stream = self.until(deadline);
-        Turn::run(turn.as_ref(), pin!(stream.append_within_quota(job))).await
+        let (stream, mut published) = match Turn::take_sent(&mut turn) {
+            Some(Sent::Applied(applied)) => {
+                let job = PublishedJob::new(partition, publisher::appended(applied.reply)?);
+                (self.of_group(keyspace), job)
+            }
+            _ => {
+                let stream = self.until(deadline);
+                Turn::run(turn.as_ref(), pin!(stream.append_within_quota(job))).await?
+            }
+        };
+        // The next call with the name need not wait for the id.
+        drop(turn);
+        stream.until(deadline).identify(vec![&mut published.id]).await;
+        Ok(published)
     }
 
     /// Cancels the waiting jobs of a name. The outcome is [`JobOutcome::Done`] if there was one. That
@@ -124,12 +134,22 @@ impl Stream {
             (!part.is_guarded()).then(|| part.keyspace.offer(&part.home(), request, deadline))
         };
         let key = (&self.name, name);
+        let keyspace = self.keyspace.known_id();
         let (mut turn, deadline) = self.keyspace.turn(key, Some(Access::Write), offer).await?;
-        if let Some(Sent::Applied(applied)) = Turn::take_sent(&mut turn) {
-            return cancelled(applied.reply, partition);
+        let (stream, mut outcome) = match Turn::take_sent(&mut turn) {
+            Some(Sent::Applied(applied)) => {
+                (self.of_group(keyspace), cancelled(applied.reply, partition)?)
+            }
+            _ => {
+                let stream = self.until(deadline);
+                Turn::run(turn.as_ref(), pin!(stream.remove_named(name))).await?
+            }
+        };
+        drop(turn);
+        if let JobOutcome::Done(id) = &mut outcome {
+            stream.until(deadline).identify(vec![id]).await;
         }
-        let stream = self.until(deadline);
-        Turn::run(turn.as_ref(), pin!(stream.remove_named(name))).await
+        Ok(outcome)
     }
 
     /// Offers a publish for a group, and returns the job's partition too.
@@ -147,17 +167,20 @@ impl Stream {
         Some((offer, partition))
     }
 
-    async fn append_within_quota(&self, mut job: NamedPublish) -> Result<PublishedJob, Failure> {
+    async fn append_within_quota(
+        &self,
+        mut job: NamedPublish,
+    ) -> Result<(Self, PublishedJob), Failure> {
         self.require_feature(Feature::NamedJobs).await?;
         let first = self.append_named(&job).await;
         job.may_grow = false;
         retry_at_byte_quota(first, |it| it.as_mut().err(), || Some(self.append_named(&job))).await
     }
 
-    async fn append_named(&self, job: &NamedPublish) -> Result<PublishedJob, Failure> {
-        self.routed(|record| async move {
+    async fn append_named(&self, job: &NamedPublish) -> Result<(Self, PublishedJob), Failure> {
+        self.routed_in_one_keyspace(|stream, record| async move {
             let partition = record.as_ref().map(|it| it.partition_of_job(job)).transpose()?;
-            let (part, _) = self.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
+            let (part, _) = stream.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
             let op = QueueOp::PublishNamed(Box::new(job.clone()));
             match part.command(StreamOp::Queue { stream: part.name.clone(), op }).await? {
                 StreamReply::Published(all) if all.len() == 1 => {
@@ -169,10 +192,10 @@ impl Stream {
         .await
     }
 
-    async fn remove_named(&self, name: &Bytes) -> Result<JobOutcome, Failure> {
+    async fn remove_named(&self, name: &Bytes) -> Result<(Self, JobOutcome), Failure> {
         self.require_feature(Feature::NamedJobs).await?;
-        self.routed(|record| async move {
-            let (part, partition, op) = self.cancel_op(name, record.as_ref())?;
+        self.routed_in_one_keyspace(|stream, record| async move {
+            let (part, partition, op) = stream.cancel_op(name, record.as_ref())?;
             cancelled(part.reply_to(op).await?, partition)
         })
         .await

@@ -68,6 +68,8 @@ impl PartitionReader {
             let text = format!("stream {name} was deleted and created again since");
             return Err(Failure::new(Code::NotFound, text));
         }
+        let id = whole.stream.bound_to(record.parent).id_at_birth(birth);
+        resume.check_stream(&whole.stream.name, id)?;
         let (ready, follows) = ((0..cursors.len()).collect(), whole.query.waits);
         Ok(Self { cursors, ready, polls: JoinSet::new(), follows, birth, last: 0 })
     }
@@ -122,6 +124,10 @@ impl PartitionReader {
                 return at;
             }
         }));
+    }
+
+    pub(super) fn birth(&self) -> u64 {
+        self.birth
     }
 
     pub(super) fn partition(&self) -> u32 {

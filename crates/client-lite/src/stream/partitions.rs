@@ -169,7 +169,7 @@ impl Stream {
         self.read_status(false, true).await
     }
 
-    async fn read_status(
+    pub(super) async fn read_status(
         &self,
         counts_only: bool,
         without_deferred: bool,

@@ -23,11 +23,12 @@ pub(super) struct ReadCursor {
     /// The time at which the reader starts, in milliseconds since 1970. If that is still to come,
     /// the first pages have earlier messages.
     not_before: u64,
+    has_fetched: bool,
 }
 
 impl ReadCursor {
     pub(super) fn new(stream: Stream, query: MessagesQuery) -> Self {
-        Self { stream, query, skipped: 0, not_before: 0 }
+        Self { stream, query, skipped: 0, not_before: 0, has_fetched: false }
     }
 
     /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
@@ -63,8 +64,8 @@ impl ReadCursor {
     async fn query_until(&mut self, deadline: Instant) -> Result<StreamQueryResponse, Failure> {
         loop {
             let id = self.stream.keyspace.id().await?;
-            // A poll that ends without a message would not bind the cursor.
-            let waits = self.query.waits && self.stream.keyspace.bound_id.is_some();
+            // A poll that ends without a message would not tell which stream this is.
+            let waits = self.query.waits && self.has_fetched;
             let query = StreamQuery::Messages(MessagesQuery { waits, ..self.query.clone() });
             let stream = self.stream.bound_to(id);
             let response = Box::pin(stream.query_until(query, deadline));
@@ -77,6 +78,7 @@ impl ReadCursor {
                 Err(failure) if self.stream.keyspace.has_moved_from(id, &failure) => {}
                 Ok(page @ StreamQueryResponse::Messages { .. }) => {
                     self.stream.keyspace.bound_id = Some(id);
+                    self.has_fetched = true;
                     return Ok(page);
                 }
                 other => return other,

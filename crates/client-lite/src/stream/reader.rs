@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{Message, MessagePage};
-use atoll_base::Failure;
+use atoll_base::{Failure, Feature};
 use atoll_client_connection::clock::millis;
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::{MessagesQuery, ReadFrom};
@@ -63,7 +63,8 @@ impl ReadBuilder {
         self
     }
 
-    /// Starts each partition that the position names at its offset.
+    /// Starts at a [`MessageReader::position`]. Partitions that it does not name start as they would
+    /// without it.
     pub fn resume(mut self, position: StreamPosition) -> Self {
         self.reader.resume = position;
         self
@@ -94,14 +95,18 @@ impl ReadBuilder {
         self
     }
 
-    /// Fails if the stream was deleted and recreated; see [`StreamInfo::birth`](crate::StreamInfo).
+    /// Fails if the stream was deleted and recreated in its keyspace; see
+    /// [`StreamInfo::birth`](crate::StreamInfo). A position also tells keyspaces and clusters apart.
     pub fn of_birth(mut self, birth: u64) -> Self {
         self.reader.cursor.query.birth = Some(birth);
         self
     }
 
     /// Returns the reader.
-    pub fn start(self) -> MessageReader {
+    pub fn start(mut self) -> MessageReader {
+        if let Some(offset) = self.reader.resume.next_in(None) {
+            self = self.from(offset);
+        }
         self.reader
     }
 }
@@ -124,7 +129,8 @@ impl MessageReader {
     ///
     /// # Errors
     /// `NotFound` if the stream was deleted, even if it was recreated, or if its keyspace was
-    /// replaced; while following, also if that was renamed. The call may be repeated after an error.
+    /// replaced; while following, also if that was renamed. `Compacted` if the position to resume at
+    /// is of another stream. The call may be repeated after an error.
     pub async fn next(&mut self) -> Option<Result<Message, Failure>> {
         crate::rpc::yielding::yield_if_due().await;
         loop {
@@ -163,6 +169,7 @@ impl MessageReader {
                     }
                 };
             }
+            let at_start = (!self.has_started).then(|| self.cursor.clone());
             let fetched = self.cursor.fetch().await;
             if !self.has_started
                 && fetched.as_ref().is_err_and(is_missing)
@@ -170,7 +177,18 @@ impl MessageReader {
             {
                 continue;
             }
-            self.has_started |= fetched.is_ok();
+            if let Some(at_start) = at_start
+                && let Ok(Some((page, _))) = &fetched
+            {
+                let stream = &self.cursor.stream;
+                let id = stream.id_at_birth(page.birth);
+                if let Err(failure) = self.resume.check_stream(&stream.name, id) {
+                    // A further call must fail too, and not wait for the next page.
+                    self.cursor = at_start;
+                    return Some(Err(failure));
+                }
+                self.has_started = true;
+            }
             match fetched {
                 Ok(Some((page, _))) if page.messages.is_empty() && !self.cursor.query.waits => {
                     return None;
@@ -188,7 +206,10 @@ impl MessageReader {
     fn find_partitions(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let stream = &self.cursor.stream;
-            if stream.known().is_none() && self.resume == StreamPosition::default() {
+            if self.resume.stream_id().is_some() {
+                stream.require_feature(Feature::StreamIds).await?;
+            }
+            if stream.known().is_none() && self.resume.check(0, None).is_ok() {
                 return Ok(());
             }
             let Some(record) = stream.confirmed().await else {
@@ -215,16 +236,22 @@ impl MessageReader {
     }
 
     /// Where [`ReadBuilder::resume`] continues after the last message or page. Before the first read
-    /// it is the position that the reader was given. `None` without one, and for a stream without
-    /// partitions.
+    /// it is the position that the reader was given, or `None` without one.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
-        let Some(reader) = &self.partitions else {
+        if !self.has_started {
             return Some(self.resume.clone()).filter(|it| *it != StreamPosition::default());
+        }
+        let (mut position, birth) = match (&self.partitions, self.cursor.query.from) {
+            (Some(reader), _) => (reader.position(), reader.birth()),
+            (None, ReadFrom::Offset(next)) => {
+                (StreamPosition::default().with_next(None, next), self.cursor.query.birth?)
+            }
+            (None, _) => return None,
         };
-        Some(match self.page.front() {
-            Some(unread) => reader.position().with(reader.partition(), unread.offset),
-            None => reader.position(),
-        })
+        if let Some(unread) = self.page.front() {
+            position = position.with_next(self.partition(), unread.offset);
+        }
+        Some(position.in_stream(self.cursor.stream.id_at_birth(birth)))
     }
 }

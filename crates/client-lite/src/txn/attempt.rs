@@ -41,6 +41,7 @@ impl Inner {
             return self.attempt_routed(plan, terms).await;
         }
         for step in steps() {
+            self.check_cluster_of_cancels(step)?;
             match step.on_stream() {
                 Some(StreamStep::PublishAt { message, .. }) => check_no_delay(message)?,
                 Some(StreamStep::PublishNamed { job, .. }) if job.due.is_some() => {

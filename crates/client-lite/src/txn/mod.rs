@@ -148,6 +148,7 @@ impl Keyspace {
             return Ok(Reply::Txn { revision, succeeded, results });
         };
         for step in op.then.iter_mut().chain(&mut op.otherwise) {
+            self.inner().check_cluster_of_cancels(step)?;
             self.inner().drop_unsupported_reasons(step);
         }
         let has_names =
@@ -431,7 +432,9 @@ impl Txn {
         let response = self.home.inner().decide(&plan, terms).await.map_err(|it| it.0)?;
         self.note_acknowledged(response.succeeded);
         let first_step = if response.succeeded { 0 } else { plan.then.len() };
-        let jobs = partitions.map(|it| it.jobs(first_step, &response.results)).unwrap_or_default();
+        let Some(partitions) = partitions else { return Ok((response, Vec::new())) };
+        let client = self.home.client();
+        let jobs = partitions.jobs(client, (&plan, first_step), &response.results, deadline).await;
         Ok((response, jobs))
     }
 

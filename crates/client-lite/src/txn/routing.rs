@@ -10,6 +10,7 @@ use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of, parti
 use atoll_cluster::txn::Plan;
 use tokio::time::Instant;
 
+use crate::client::Client;
 use crate::rpc::call::Inner;
 use crate::stream::PublishedJob;
 
@@ -22,17 +23,28 @@ const SPREAD_MAX: u64 = 32;
 pub(crate) struct ChosenPartitions(Mutex<Vec<Option<u32>>>);
 
 impl ChosenPartitions {
-    /// The jobs among the results of the steps from `first_step` on.
-    pub(super) fn jobs(&self, first_step: usize, results: &[TxnResult]) -> Vec<PublishedJob> {
-        let partitions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// The jobs among the results of the plan's steps from `first_step` on, through both branches.
+    pub(super) async fn jobs(
+        &self,
+        client: &Client,
+        (plan, first_step): (&Plan, usize),
+        results: &[TxnResult],
+        deadline: Instant,
+    ) -> Vec<PublishedJob> {
+        let partitions = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let steps = plan.then.iter().chain(&plan.otherwise).zip(partitions).skip(first_step);
         let mut jobs = Vec::new();
-        for (step, result) in (first_step..).zip(results) {
-            if let TxnResult::Stream(StreamReply::Published(all)) = result {
-                let partition = partitions.get(step).copied().flatten();
-                jobs.extend(all.first().map(|it| PublishedJob::new(partition, *it)));
+        for (((keyspace, step), partition), result) in steps.zip(results) {
+            if let Some(step) = step.on_stream()
+                && let TxnResult::Stream(StreamReply::Published(all)) = result
+                && let Some(appended) = all.first()
+            {
+                jobs.push((*keyspace, step.stream(), PublishedJob::new(partition, *appended)));
             }
         }
-        jobs
+        let ids = jobs.iter_mut().map(|(keyspace, stream, job)| (*keyspace, *stream, &mut job.id));
+        client.identify_jobs(ids.collect(), deadline).await;
+        jobs.into_iter().map(|(.., job)| job).collect()
     }
 }
 

@@ -140,7 +140,10 @@ impl Client {
         let attempt = self.commit_plan(&plan, terms).await?;
         if let Ok(results) = &attempt {
             settled.iter().for_each(|it| it.mark_settled());
-            Publication::complete(&publications, chosen.jobs(0, results));
+            if let Some(chosen) = partitions {
+                let jobs = chosen.jobs(self, (&plan, 0), results, terms.deadline).await;
+                Publication::complete(&publications, jobs);
+            }
             Cancellation::complete(&cancellations, &plan, results);
         }
         Ok(attempt.err())

@@ -77,6 +77,7 @@ impl Check<'_> {
             RequestRight::RenewLeases(leases) => {
                 self.leases(LeaseUse::RenewCopy, leases.iter().map(|id| (Bytes::new(), *id)))
             }
+            RequestRight::ReadOrWrite(stream) => self.part_key(&stream_home(stream)),
             RequestRight::Reserve(reservation) => {
                 self.member()?;
                 reservation.keys.ranges().iter().try_for_each(|range| {

@@ -139,6 +139,8 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
         partition: delivery.partition(),
         suspect: false,
         rate_limited: false,
+        stream_checksum: 0,
+        job: delivery.job_id().to_string(),
         message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }

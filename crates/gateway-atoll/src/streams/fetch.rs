@@ -250,6 +250,10 @@ impl Fetch<'_> {
         self.parts = if self.is_partitioned { partitions } else { vec![self.stream.clone()] };
     }
 
+    fn partition(&self, at: usize) -> Option<u32> {
+        self.is_partitioned.then_some(at as u32)
+    }
+
     /// How many further messages the program can take.
     fn room(&self) -> usize {
         self.join.prefetch.saturating_sub(self.in_progress) as usize
@@ -275,9 +279,8 @@ impl Fetch<'_> {
         let places = if is_other_stream { (0..self.parts.len()).collect() } else { lost.to_vec() };
         let position = position(&self.join.position)?;
         let partitions = if self.is_partitioned { self.parts.len() as u32 } else { 0 };
-        if self.is_partitioned || position != StreamPosition::default() {
-            position.check(partitions, self.join.from)?;
-        }
+        self.stream.check_position(&position).await?;
+        position.check(partitions, self.join.from)?;
         if self.join.prefetch as usize > OPEN_MAX {
             let text = format!("prefetch is {}, 1 to {OPEN_MAX} are allowed", self.join.prefetch);
             return Err(Failure::new(Code::InvalidArgument, text));
@@ -321,7 +324,7 @@ impl Fetch<'_> {
             consumer: join.consumer.clone(),
             worker: member.worker(),
             prefetch: share as u64,
-            from: position.get(at as u32).or(join.from),
+            from: position.next_in(self.partition(at)).or(join.from),
             by_key: join.by_key,
             tries: join.tries,
             hold_ms: join.hold_ms,
@@ -555,7 +558,9 @@ impl Fetch<'_> {
     fn encode(&self, at: usize, delivery: Delivery) -> pb::StreamDelivery {
         pb::StreamDelivery {
             token: token_with_partition(delivery.token, at as u32).0,
-            partition: self.is_partitioned.then_some(at as u32),
+            partition: self.partition(at),
+            job: self.stream.job_id_of(self.partition(at), &delivery).to_string(),
+            stream_checksum: 0,
             suspect: false,
             rate_limited: false,
             ..encode_delivery(delivery)

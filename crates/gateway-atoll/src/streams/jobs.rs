@@ -2,11 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_api::NewMessage;
 use atoll_api::queued_job::{JobOutcome, QueuedJob, QueuedJobCounts, QueuedJobId, QueuedJobState};
 use atoll_base::{Code, Failure};
-use atoll_client::{Bytes, PublishedJob, Stream};
-use atoll_cluster::catalog::partitions::partition_of;
+use atoll_client::{PublishedJob, Stream};
 use atoll_transport::call::{decode_new_messages, encode_message};
 use atoll_wire::v1 as pb;
 
@@ -36,16 +34,13 @@ pub(super) fn encode_published(job: PublishedJob) -> pb::PublishedJob {
     pb::PublishedJob { job: job.id.to_string(), duplicate: job.duplicate }
 }
 
-pub(super) async fn run_schedule(
-    stream: &Stream,
-    name: Bytes,
-) -> Result<pb::PublishedJob, Failure> {
-    let appended = stream.run_schedule(name.clone()).await?;
-    let count = stream.known_partitions().len() as u32;
-    let message = NewMessage { key: name, ..NewMessage::default() };
-    let partition = (count > 0).then(|| partition_of(&message, count, 0));
-    let job = QueuedJobId::new(partition, appended.offset).to_string();
-    Ok(pb::PublishedJob { job, duplicate: appended.duplicate })
+pub(super) fn encode_as_message(job: PublishedJob) -> pb::PublishedMessage {
+    pb::PublishedMessage {
+        offset: job.id.offset,
+        duplicate: job.duplicate,
+        partition: job.id.partition,
+        job: Some(job.id.to_string()),
+    }
 }
 
 pub(super) async fn list(

@@ -85,6 +85,7 @@ impl Deliveries {
             StreamQueryResponse::Info(_)
             | StreamQueryResponse::Controls(_)
             | StreamQueryResponse::Jobs(_)
+            | StreamQueryResponse::Birth(_)
             | StreamQueryResponse::Names(_)
             | StreamQueryResponse::Pull(_) => false,
         };
@@ -126,6 +127,7 @@ impl Deliveries {
             }
             StreamQuery::Controls { .. }
             | StreamQuery::Jobs { .. }
+            | StreamQuery::Birth { .. }
             | StreamQuery::List
             | StreamQuery::Targets(_) => {}
         }
@@ -369,6 +371,9 @@ fn read(
         StreamQuery::Jobs { stream, query } => StreamQueryResponse::Jobs(
             state_machine.queued_jobs(engine, stream, query, now, visited)?,
         ),
+        StreamQuery::Birth { stream, reached } => {
+            StreamQueryResponse::Birth(state_machine.stream_birth(stream, *reached)?)
+        }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }

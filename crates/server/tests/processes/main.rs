@@ -86,6 +86,7 @@ mod scan_moment;
 mod serving;
 mod split;
 mod start;
+mod stored_ids;
 mod streams;
 mod subjects;
 mod text_files;

@@ -292,14 +292,22 @@ async fn grpc_names_partitions_and_acknowledges_by_token() {
     streams.create(create).await.unwrap();
     let keyed = |key: &'static str| pb::NewStreamMessage { key: key.into(), ..Default::default() };
     let messages = vec![keyed("a"), keyed("b"), keyed("a")];
-    let publish = pb::StreamPublishRequest { keyspace: keyspace(), stream: stream(), messages };
+    let publish = pb::StreamPublishRequest {
+        keyspace: keyspace(),
+        stream: stream(),
+        messages,
+        job_ids: false,
+    };
     let published = streams.publish(publish).await.unwrap().into_inner().messages;
     let places: Vec<_> = published.iter().map(|it| (it.partition, it.offset)).collect();
     assert_eq!(places, [(Some(1), 1), (Some(0), 1), (Some(1), 2)]);
     let position = "0:2".to_owned();
     let read = pb::StreamReadRequest { stream: stream(), position, limit: 1, ..Default::default() };
     let page = streams.read(read).await.unwrap().into_inner().message().await.unwrap().unwrap();
-    assert_eq!((page.partition, &*page.position), (Some(1), "0:2,1:2"));
+    assert_eq!(
+        (page.partition, &*crate::harness::without_stream_ids(&page.position)),
+        (Some(1), "0:2,1:2@ID")
+    );
 
     let (sender, requests) = tokio::sync::mpsc::channel(4);
     let send = |it| sender.try_send(pb::StreamConsumeRequest { request: Some(it) }).unwrap();

@@ -13,7 +13,7 @@ use pb::txn_step::Step;
 use serde_json::{Value, json};
 
 use crate::auth::expect;
-use crate::harness::{Cluster, http_json, within};
+use crate::harness::{Cluster, http_json, within, without_stream_ids};
 use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ async fn retry_under_the_name_of_the_dead_letters_is_refused() {
     within("a delivery", LONG, worker.next()).await.unwrap().unwrap().nak(None).await.unwrap();
     worker.close().await.unwrap();
     expect(&cluster, "stream retry mail.dead 1", 2, "retry job dead:1 of stream mail").await;
-    expect(&cluster, "stream retry mail dead:1", 0, "job 2 is due now").await;
+    expect(&cluster, "stream retry mail dead:1", 0, "job 2@").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,7 +204,8 @@ async fn names_work_in_each_interface_and_after_a_restore() {
     expect(&cluster, "backup create saved", 0, "").await;
     expect(&cluster, "backup restore saved --replace", 0, "").await;
     let cancelled = post("streams/cancel_named_job", json!({ "stream": "mails", "name": "c" }));
-    assert_eq!(cancelled, json!({ "outcome": "done", "job": id_of_c }));
+    let cancelled = without_stream_ids(&cancelled.to_string());
+    assert_eq!(cancelled, json!({ "outcome": "done", "job": id_of_c + "@ID" }).to_string());
     let text = "then\n cancel mails name d\n publish mails 4 name a keep_existing";
     let (code, output) = cluster.run(&["txn", text]).await;
     assert!(code == 0 && output.contains("deleted 1\npublished before"), "{output}");

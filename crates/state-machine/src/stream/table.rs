@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::control_op::ControlId;
 use atoll_api::pull_op::PullOp;
 use atoll_api::refusal::Refusal;
+use atoll_api::stream_id::stream_checksum;
 use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate,
     Worker, dead_letters_of, is_dead_letters, stream_home,
 };
 use atoll_base::codec::DecodeError;
-use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
@@ -120,6 +121,12 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let found = self.streams.get_mut(name).filter(|stream| !stream.is_deleted);
         found.ok_or_else(|| not_found(name))
+    }
+
+    /// The checksum in the ids of the jobs of a stream, and of its dead letters.
+    pub(super) fn checksum(&self, keyspace: KeyspaceId, name: &Bytes) -> Result<u32, Failure> {
+        let home = stream_home(name);
+        Ok(stream_checksum(keyspace, &home, self.live(&home)?.birth))
     }
 
     /// Gives every stream a new birth, since its readers' offsets may refer to lost messages.

@@ -227,7 +227,12 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
         }
         StreamOp::Publish { stream, messages } => {
             let messages = messages.into_iter().map(encode_new_message).collect();
-            Command::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
+            Command::Publish(pb::StreamPublishRequest {
+                keyspace,
+                stream,
+                messages,
+                job_ids: false,
+            })
         }
         StreamOp::Join(join) if !join.reports && !join.may_lapse => Command::Join(pb::StreamJoin {
             keyspace,
@@ -269,6 +274,7 @@ pub fn encode_published(all: Vec<Appended>) -> pb::StreamPublishResponse {
         offset,
         duplicate,
         partition: None,
+        job: None,
     };
     pb::StreamPublishResponse { messages: all.into_iter().map(one).collect() }
 }
@@ -369,6 +375,9 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
             let query = decode("query of jobs", encoded, JobsQuery::decode, Code::InvalidArgument)?;
             StreamQuery::Jobs { stream, query }
         }
+        Query::Birth(pb::StreamBirthQuery { stream, reached }) => {
+            StreamQuery::Birth { stream, reached }
+        }
         Query::List(_) => StreamQuery::List,
         Query::Pull(wire) => pull::decode_query(wire)?,
         Query::Targets(wire) => StreamQuery::Targets(wire.subjects),
@@ -393,6 +402,9 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
         }
         StreamQuery::Jobs { stream, query } => {
             Query::Jobs(pb::StreamPull { stream, encoded: encode(|w| query.encode(w)) })
+        }
+        StreamQuery::Birth { stream, reached } => {
+            Query::Birth(pb::StreamBirthQuery { stream, reached })
         }
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
         StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
@@ -427,6 +439,7 @@ pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
         by_key,
         is_suspect: suspect,
         is_rate_limited,
+        stream_checksum,
     } = delivery;
     let message = Some(encode_message(message));
     pb::StreamDelivery {
@@ -438,6 +451,8 @@ pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
         partition: None,
         suspect,
         rate_limited: is_rate_limited,
+        stream_checksum,
+        job: String::new(),
     }
 }
 
@@ -451,6 +466,8 @@ fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
         partition: _,
         suspect,
         rate_limited,
+        stream_checksum,
+        job: _,
     } = wire;
     let message = decode_message(message.ok_or_else(unknown_response)?);
     Ok(Delivery {
@@ -461,6 +478,7 @@ fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
         by_key,
         is_suspect: suspect,
         is_rate_limited: rate_limited,
+        stream_checksum,
     })
 }
 
@@ -488,6 +506,7 @@ pub fn encode_stream_info(status: StreamStatus) -> pb::StreamInfoResponse {
     pb::StreamInfoResponse {
         subjects: Vec::new(),
         partitions: Vec::new(),
+        end: String::new(),
         messages: Some(messages),
         options: Some(encode_stream_options(info.options)),
         first: info.first,
@@ -545,6 +564,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
         StreamQueryResponse::Controls(it) => return controls::encode_response(&it),
         StreamQueryResponse::Jobs(it) => WireResponse::Jobs(encode(|w| it.encode(w))),
+        StreamQueryResponse::Birth(birth) => WireResponse::Birth(birth),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
@@ -572,6 +592,7 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
         WireResponse::Jobs(encoded) => {
             StreamQueryResponse::Jobs(decode("jobs", encoded, FoundJobs::decode, Code::Internal)?)
         }
+        WireResponse::Birth(birth) => StreamQueryResponse::Birth(birth),
         WireResponse::List(wire) => StreamQueryResponse::Names(wire.streams),
     }))
 }

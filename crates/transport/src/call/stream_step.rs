@@ -79,7 +79,7 @@ pub(super) fn encode_step(step: StreamStep) -> Option<pb::txn_step::Step> {
     Some(match step {
         StreamStep::Publish { stream, message } => {
             let (keyspace, messages) = (String::new(), vec![encode_new_message(message)]);
-            Step::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
+            Step::Publish(pb::StreamPublishRequest { keyspace, stream, messages, job_ids: false })
         }
         StreamStep::Ack(delivery) => Step::Ack(encode_delivery_id(delivery)),
         StreamStep::Nak { delivery, pause_ms } => Step::Nak(pb::StreamNak {

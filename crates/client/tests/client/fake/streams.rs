@@ -33,6 +33,9 @@ impl State {
             StreamQuery::Info { stream, .. } => {
                 state_machine.stream_status(&stream).map(StreamQueryResponse::Info)
             }
+            StreamQuery::Birth { stream, reached } => {
+                state_machine.stream_birth(&stream, reached).map(StreamQueryResponse::Birth)
+            }
             other => panic!("not offered by the fake: {other:?}"),
         };
         self.respond(node, origin, id, response.map(ResponseBody::Stream));

@@ -27,10 +27,12 @@ async fn publisher_cannot_settle_the_job_of_a_worker() {
     let mut names = root.keyspaces().await.unwrap().into_iter().map(|it| it.keyspace.name);
     let partitions = names.find(|name| root.catalog().stream_in(name).is_some()).unwrap();
     for (stream, home) in [("plain", "default"), ("parts", partitions.as_str())] {
-        guest.keyspace("default").stream(stream).publish(NewMessage::default()).await.unwrap();
+        let queue = guest.keyspace("default").stream(stream);
+        let published = queue.publish_job(NewMessage::default()).await.unwrap();
         let jobs = root.keyspace("default").stream(stream);
         let mut worker = jobs.consumer("c").from(1).start().await.unwrap();
         let job = within("the delivery", LONG, worker.next()).await.unwrap().unwrap();
+        assert_eq!(published.id, job.job_id(), "a publisher gets the whole id");
         let id = job.id();
 
         let ack =

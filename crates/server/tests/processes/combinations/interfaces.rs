@@ -194,7 +194,12 @@ impl Interfaces {
                 let messages =
                     vec![pb::NewStreamMessage { body: VALUE.into(), ..Default::default() }];
                 streams
-                    .publish(pb::StreamPublishRequest { keyspace, stream: key, messages })
+                    .publish(pb::StreamPublishRequest {
+                        keyspace,
+                        stream: key,
+                        messages,
+                        job_ids: false,
+                    })
                     .await?;
             }
             Kind::Lock => {

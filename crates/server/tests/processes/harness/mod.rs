@@ -32,3 +32,18 @@ pub(crate) fn not_checked(why: &str) {
     assert!(sized(std::env::var_os("CI").is_none(), false), "NOT CHECKED: {why}");
     eprintln!("NOT CHECKED: {why}");
 }
+
+/// Replaces the id of the stream in each position and job id with `ID`.
+pub(crate) fn without_stream_ids(text: &str) -> String {
+    let mut parts = text.split('@');
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_at_checked(16) {
+            Some((id, rest)) if id.bytes().all(|it| it.is_ascii_hexdigit()) => {
+                result.extend(["@ID", rest])
+            }
+            _ => result.extend(["@", part]),
+        }
+    }
+    result
+}

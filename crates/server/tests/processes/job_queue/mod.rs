@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use atoll_client::{Keyspace, NewMessage, Retention, Stream, StreamOptions};
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, without_stream_ids};
 
 const LONG: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,6 +38,7 @@ async fn queue(keyspace: &Keyspace, name: &'static str, count: usize) -> Stream 
 async fn expect(cluster: &Cluster, line: &str, code: i32, text: &str) -> String {
     let words: Vec<_> = line.split(' ').map(|word| word.replace('~', " ")).collect();
     let (ended, said) = cluster.run(&Vec::from_iter(words.iter().map(String::as_str))).await;
+    let said = without_stream_ids(&said);
     assert!(ended == code && said.contains(text), "{line} ends with {ended} and says {said}");
     said
 }

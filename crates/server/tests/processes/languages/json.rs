@@ -196,12 +196,14 @@ async fn failed_job_is_listed_with_its_reason_and_cancelled_once() {
     let cluster = Cluster::start(1, &[]).await;
     call(&cluster, "streams/create", &json!({ "stream": "s", "options": { "work": true } }));
     let publish = json!({ "stream": "s", "message": {}, "due_at_ms": 1 });
-    assert_eq!(call(&cluster, "streams/publish_job", &publish)["job"], "1");
+    let job = call(&cluster, "streams/publish_job", &publish)["job"].take();
+    assert!(job.as_str().is_some_and(|it| it.starts_with("1@")), "{job}");
     let mut fetch = json!({ "join": { "stream": "s", "consumer": "c", "ttl_ms": 600_000 } });
     let token = loop {
         let response = call(&cluster, "streams/fetch", &fetch);
         fetch["worker"] = response["worker"].clone();
         if let Some(delivery) = response["deliveries"].get(0) {
+            assert_eq!(delivery["job"], job);
             break delivery["token"].clone();
         }
     };

@@ -136,6 +136,7 @@ impl Node {
         let publish = pb::StreamPublishRequest {
             keyspace: keyspace.into(),
             stream: "other".into(),
+            job_ids: false,
             messages: vec![Default::default(); 20],
         };
         let change = Some(pb::leaderless_write::Change::Put("v".into()));

@@ -79,7 +79,9 @@ pub(super) async fn check_keyspaces(nodes: &Nodes, contents: &Contents) {
 fn check_invoices(cluster: &Cluster, keyspace: &str) {
     let job = |state: &str| {
         let job = object(cluster, &format!("stream jobs -k {keyspace} invoices --state {state}"));
-        json!([job["job"], job["body"], job["last_error"]])
+        // From format 8 on, the id of the stream follows.
+        let offset = job["job"].as_str().and_then(|it| it.split('@').next());
+        json!([offset, job["body"], job["last_error"]])
     };
     assert_eq!(job("delayed"), json!(["2", "stays", null]));
     assert_eq!(job("dead"), json!(["dead:1", "fails", MAIL_ERROR]));

@@ -74,10 +74,9 @@ pub(super) async fn list(
                 rows.push(message_json(message, partition));
                 continue;
             }
-            let (next, last) = match reader.position().zip(partition) {
-                Some((position, at)) => (position.with(at, message.offset).to_string(), None),
-                None => (message.offset.to_string(), Some(LAST_PAGE)),
-            };
+            let next = reader.position().map(|it| it.with_next(partition, message.offset));
+            let next = next.map(|it| it.to_string());
+            let last = partition.is_none().then_some(LAST_PAGE);
             return Ok(Json(json!({ "rows": rows, "next": next, "last": last })));
         }
     }

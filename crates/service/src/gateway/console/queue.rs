@@ -176,9 +176,14 @@ fn job_row(job: &QueuedJob) -> Value {
         _ => vec![("Retry", run), cancel],
     };
     json!({
-        "cells": [id, preview(&job.message.body), worker, job.failures, due, error.join("\n")],
+        "cells": [shown(job.id), preview(&job.message.body), worker, job.failures, due, error.join("\n")],
         "actions": actions,
     })
+}
+
+/// Only the buttons need the id of the stream.
+fn shown(id: QueuedJobId) -> String {
+    id.in_stream(None).to_string()
 }
 
 fn schedule_row(status: &ScheduleStatus) -> Value {
@@ -198,7 +203,7 @@ fn schedule_row(status: &ScheduleStatus) -> Value {
 
 fn describe(outcome: JobOutcome, done: &str) -> String {
     match outcome {
-        JobOutcome::Done(id) => format!("Job {id} {done}."),
+        JobOutcome::Done(id) => format!("Job {} {done}.", shown(id)),
         JobOutcome::InProgress => "Too late: a worker has the job.".to_owned(),
         _ => "Too late: the job is finished, cancelled or has a new id.".to_owned(),
     }

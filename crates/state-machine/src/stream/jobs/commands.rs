@@ -67,7 +67,17 @@ impl StreamTable {
     }
 
     /// Returns the stream that has or had the job.
-    fn check_job(&self, name: &Bytes, job: QueuedJobId) -> Result<&StreamState, Stop> {
+    fn check_job(
+        &self,
+        name: &Bytes,
+        job: QueuedJobId,
+        step: &Step<'_, '_>,
+    ) -> Result<&StreamState, Stop> {
+        if let Some(id) = job.stream_id
+            && id.within_cluster() != self.checksum(step.scope.keyspace, name)?
+        {
+            return Err(job.of_another_stream(name).into());
+        }
         let stream = self.live(&stream_of_job(name, job))?;
         job.within_partition(name, 0)?;
         if !(1..stream.next).contains(&job.offset) {
@@ -84,7 +94,7 @@ impl StreamTable {
         job: QueuedJobId,
         step: &Step<'_, '_>,
     ) -> Result<(), Stop> {
-        self.check_job(name, job)?.check_cancels(name, step)
+        self.check_job(name, job, step)?.check_cancels(name, step)
     }
 
     /// Returns the stored message of a job that may be cancelled, or why it is too late.
@@ -171,7 +181,7 @@ impl StreamTable {
         job: QueuedJobId,
         step: &mut Step<'_, '_>,
     ) -> Result<JobOutcome, Stop> {
-        self.check_job(name, job)?.check_without_jetstream(name)?;
+        self.check_job(name, job, step)?.check_without_jetstream(name)?;
         if job.is_dead {
             return self.retry_dead_letter(name, job, step);
         }
@@ -209,7 +219,7 @@ impl StreamTable {
         }
         self.deliver_all(&dead, step)?;
         self.deliver_all(name, step)?;
-        Ok(JobOutcome::Done(QueuedJobId::new(None, offset)))
+        Ok(JobOutcome::Done(QueuedJobId::new(None, offset).in_stream(job.stream_id)))
     }
 }
 

@@ -63,6 +63,20 @@ impl StateMachine {
         Ok(self.streams.live(name)?.next)
     }
 
+    /// Returns the birth of a stream that has or had a message at the offset `reached`, unless that is
+    /// 0. The message of a transaction that has committed may still be in an intent.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist, or has not reached the offset.
+    pub fn stream_birth(&self, name: &Bytes, reached: u64) -> Result<u64, Failure> {
+        let stream = self.streams.live(name)?;
+        if reached >= stream.next && !self.is_stream_locked(name) {
+            let text = format!("stream {} never had offset {reached}", name.escape_ascii());
+            return Err(Failure::new(Code::NotFound, text));
+        }
+        Ok(stream.birth)
+    }
+
     /// Returns the state of a stream with the number of its messages.
     ///
     /// # Errors
@@ -273,6 +287,7 @@ impl StateMachine {
         let (found, member) = member.ok_or_else(|| not_joined(name, consumer, worker))?;
         let is_rate_limited =
             stream.controls.consumers.get(consumer).is_some_and(|it| it.rate.is_some());
+        let stream_checksum = self.streams.checksum(self.scope.keyspace, name)?;
         let mut deliveries = Vec::new();
         let (view, mut bytes) = (engine.view(), 0);
         for (token, offset) in member.held.range(Token(after.0.saturating_add(1))..) {
@@ -298,6 +313,7 @@ impl StateMachine {
                 by_key,
                 is_suspect,
                 is_rate_limited,
+                stream_checksum,
             });
         }
         Ok(deliveries)
