@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use atoll_client::{Client, Code, Failure, Keyspace, Options, Secret, Tls};
+use atoll_client::{Client, Code, Failure, Keyspace, Options, Secret, Stream, Tls};
 use atoll_text::quantity;
 use atoll_transport::tls::NODE_NAME;
 use clap::Args;
@@ -22,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout of one connection attempt, chosen so that the search fails within two seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1600);
+/// Keys and streams work without the catalog, so a command waits for the newest one only briefly.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a command does with a keyspace.
 #[derive(Clone, Copy)]
@@ -212,6 +214,19 @@ impl EndpointArgs {
         };
         builder.options(options).connect().await.map_err(|failure| explain(failure, advice))
     }
+}
+
+/// A handle that never reaches another keyspace which takes the name, for a command that makes many
+/// calls. It goes on after a rename, and fails once its keyspace is dropped or replaced.
+pub(crate) async fn stay_in(keyspace: &Keyspace) -> Result<Keyspace, Failure> {
+    // The client may have got its catalog from a node that lags behind a replacement.
+    let _ = tokio::time::timeout(CATALOG_TIMEOUT, keyspace.client().newest_catalog()).await;
+    Ok(keyspace.bound_to(keyspace.id().await?))
+}
+
+/// As [`stay_in`], for a stream.
+pub(crate) async fn stay_with(stream: &Stream) -> Result<Stream, Failure> {
+    Ok(stay_in(stream.keyspace()).await?.stream(stream.name().clone()))
 }
 
 /// Reads the password once, even if a command connects several times.

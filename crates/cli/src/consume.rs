@@ -24,6 +24,7 @@ use rustix::process::Signal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::task::{JoinError, JoinSet};
 
+use super::connect::stay_with;
 use super::exit::{Ended, Problem};
 use super::message::{Start, StreamName, print};
 use super::output::{Printer, note};
@@ -86,7 +87,7 @@ pub(super) struct ConsumeArgs {
 
 impl ConsumeArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
-        let stream = self.at.stream().await?;
+        let stream = stay_with(&self.at.stream().await?).await?;
         let client = self.at.data.keyspace().await?.client().clone();
         let ended = self.consume(&stream).await;
         client.close().await;

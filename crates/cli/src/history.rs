@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::cluster_status::size;
-use crate::connect::{ConnectArgs, DataArgs, Intent};
+use crate::connect::{ConnectArgs, DataArgs, Intent, stay_in};
 use crate::defragment;
 use crate::exit::{Ended, Problem};
 use crate::expiry::show;
@@ -125,7 +125,7 @@ impl HistoryArgs {
 impl CompactArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let client = self.data.connect.client().await?;
-        let keyspace = client.keyspace(&self.data.keyspace);
+        let keyspace = stay_in(&client.keyspace(&self.data.keyspace)).await?;
         for (shard, oldest) in keyspace.compact(self.revisions).await? {
             let text = format!("shard {shard} is compacted to revision {oldest}");
             let object = json!({ "shard": shard.0, "oldest_revision": oldest.0 });

@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::confirm::{confirm, has_terminal};
-use super::connect::Intent;
+use super::connect::{Intent, stay_with};
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, put_content};
 use super::output::{Format, cell, id_json, inert_for_json, note, print_line, print_lines, table};
@@ -80,7 +80,7 @@ fn parse_state(text: &str) -> Result<QueuedJobState, String> {
 
 impl JobsArgs {
     pub(super) async fn run(self) -> Result<(), Problem> {
-        let stream = self.at.stream_to(Intent::Read).await?;
+        let stream = stay_with(&self.at.stream_to(Intent::Read).await?).await?;
         let consumer = self.choose_consumer(&stream).await?;
         let Some(state) = self.state else { return self.print_counts(&stream, consumer).await };
         let encoding = self.at.text.encoding();

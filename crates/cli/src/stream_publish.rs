@@ -10,7 +10,7 @@ use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
 
-use super::connect::Intent;
+use super::connect::{Intent, stay_with};
 use super::exit::Problem;
 use super::input_lines::{InputLines, LineArgs, read_stdin};
 use super::message::{StreamName, header, millis, rfc3339};
@@ -63,7 +63,11 @@ impl PublishArgs {
         if self.id.as_ref().is_some_and(|id| id.is_empty()) {
             return Err(Problem::usage("--id is empty, so a retry would not be detected"));
         }
-        let (stream, other) = self.at.candidates(Intent::Change).await?;
+        let (mut stream, mut other) = self.at.candidates(Intent::Change).await?;
+        if self.lines {
+            stream = stay_with(&stream).await?;
+            other = other.map(|it| stream.keyspace().stream(it.name().clone()));
+        }
         let encoding = self.at.text.encoding();
         let name = self.job_name.as_ref().map(|it| encoding.decode(it)).transpose()?;
         let keeps_existing = self.keep_existing;

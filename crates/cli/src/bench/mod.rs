@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use atoll_base::{Histogram, Rng};
-use atoll_client::{Bytes, Cached, Failure, Keys, Keyspace, Options};
+use atoll_client::{Bytes, Cached, Code, Failure, Keys, Keyspace, Options};
 use atoll_text::quantity;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, stay_in};
 use super::copies::CopiesArg;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
@@ -95,7 +95,7 @@ impl BenchArgs {
             ..Options::default()
         };
         let client = self.data.connect.client_with(options).await?;
-        let mut keyspace = client.keyspace(&self.data.keyspace);
+        let mut keyspace = stay_in(&client.keyspace(&self.data.keyspace)).await?;
         if let Some(copies) = self.copies {
             keyspace = copies.apply(keyspace);
         }
@@ -134,6 +134,8 @@ impl BenchArgs {
         tokio::select! {
             () = tokio::time::sleep(duration) => {}
             _ = tokio::signal::ctrl_c() => {}
+            // The clients would only count errors, and a cache would follow the name.
+            failure = loses_name(&keyspace) => return Err(failure.into()),
         }
         stop.store(true, Ordering::Relaxed);
         let mut all = Stats::default();
@@ -264,6 +266,19 @@ struct Load {
     keys: u64,
     value: Bytes,
     rng: Rng,
+}
+
+/// Waits until a keyspace is dropped, replaced or renamed.
+async fn loses_name(keyspace: &Keyspace) -> Failure {
+    let (client, name) = (keyspace.client(), keyspace.name());
+    let mut catalog = client.catalog();
+    while catalog.keyspace(name).is_some_and(|it| Some(it.record.id) == keyspace.known_id()) {
+        catalog = client.newer_catalog(catalog.revision()).await;
+    }
+    Failure::new(
+        Code::NotFound,
+        format!("keyspace {name} was renamed, dropped or replaced meanwhile"),
+    )
 }
 
 impl Load {

@@ -3,6 +3,7 @@
 mod source;
 mod target;
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,7 @@ use indicatif::ProgressBar;
 
 use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
-use super::connect::DataArgs;
+use super::connect::{DataArgs, stay_in};
 use super::copies::CopiesArg;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
@@ -131,8 +132,12 @@ impl ExportArgs {
         keys: &Keys,
     ) -> Result<Vec<Source>, Problem> {
         let mut strict = Vec::new();
+        let mut leaderless = BTreeMap::new();
         for name in names {
-            if !client.keyspace(name).protocol().await?.is_hashed() {
+            let keyspace = client.keyspace(name);
+            if keyspace.protocol().await?.is_hashed() {
+                leaderless.insert(*name, stay_in(&keyspace).await?);
+            } else {
                 strict.push(*name);
             }
         }
@@ -156,7 +161,7 @@ impl ExportArgs {
         let copies = self.copies.unwrap_or(CopiesArg::Of(Copies::Quorum));
         let source = |name: &&str| match snapshot.as_ref().filter(|_| strict.contains(name)) {
             Some(snapshot) => Ok(Source::strict(&snapshot.keyspace(name)?, keys, with_times)),
-            None => Ok(Source::leaderless(&copies.apply(client.keyspace(name)), keys)),
+            None => Ok(Source::leaderless(&copies.apply(leaderless[name].clone()), keys)),
         };
         names.iter().map(source).collect()
     }

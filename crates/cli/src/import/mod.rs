@@ -48,7 +48,7 @@ use self::progress::{Destination, Progress, ProgressFile, Witness};
 use self::read_ahead::{Record, Skipped, Source, read_ahead};
 use self::sorted::{Sorted, Unsorted};
 use self::store::{Results, Sent, Stored, Writer};
-use super::connect::DataArgs;
+use super::connect::{DataArgs, stay_in};
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
 use super::output::{note, style};
@@ -158,7 +158,7 @@ struct Import {
 impl ImportArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let format = self.format.or_else(|| FileFormat::of(&self.file));
-        let keyspace = self.guards.over(self.data.keyspace().await?).await?;
+        let keyspace = stay_in(&self.guards.over(self.data.keyspace().await?).await?).await?;
         let destination = Destination {
             cluster: keyspace.client().catalog().unique_id(),
             keyspace: u64::from(keyspace.id().await?.0),

@@ -27,6 +27,12 @@ impl Keyspace {
     /// # }
     /// ```
     pub async fn delete_in_batches(&self, keys: Keys) -> Result<u64, Failure> {
+        let keys = &keys;
+        let delete = |it: Self| async move { it.delete_from_shards(keys.clone()).await };
+        Ok(self.in_one_keyspace(delete).await?.1)
+    }
+
+    async fn delete_from_shards(&self, keys: Keys) -> Result<u64, Failure> {
         let mut count = 0;
         for shard in self.shards(&keys, self.deadline()).await? {
             let ended = match shard.protocol.is_hashed() {

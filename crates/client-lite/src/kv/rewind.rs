@@ -160,6 +160,10 @@ impl Keyspace {
         // revision of their last event, and would miss its others.
         let batch_keys_max = if present.parts().count() == 1 { 1 } else { STEPS_MAX / 2 };
         let id = keyspace.id().await?;
+        // The snapshots were taken by name.
+        if client.keyspace(name).known_id() != Some(id) {
+            return Err(crate::rpc::map::replaced(name));
+        }
         let has_byte_quota = client.catalog().balance().quota(id).bytes.is_some();
         let (past, present) = (past.keyspace(name)?, present.keyspace(name)?);
         let planned_at = SystemTime::now();

@@ -21,7 +21,10 @@ pub(crate) async fn lock_session(
     (ttl, lock_delay): (Duration, Duration),
     deadline: Instant,
 ) -> Result<Arc<LockSession>, Failure> {
-    let id = keyspace.inner().keyspace_id(&keyspace.name, deadline).await?;
+    let id = match keyspace.bound_id {
+        Some(_) => keyspace.id().await?,
+        None => keyspace.inner().keyspace_id(&keyspace.name, deadline).await?,
+    };
     let home = PartKey { keyspace: id, key: key.clone() };
     let shard = keyspace.inner().locate(Where::Owner(&home), deadline).await?.shard;
     let session_key = SessionKey { shard, ttl, lock_delay };

@@ -348,12 +348,11 @@ impl Stream {
 
     async fn purge_parts(&self, from: QueuedJobId) -> Result<u64, Failure> {
         self.require_queued_jobs().await?;
-        self.routed(|record| async move {
-            let parts = self.parts(record.as_ref());
-            let counts = each(join_all(parts.iter().map(|it| it.purge_own(from))).await)?;
-            Ok(counts.iter().sum::<u64>())
-        })
-        .await
+        let purge = |stream: Self, record: Option<Partitions>| async move {
+            let parts = stream.parts(record.as_ref());
+            each(join_all(parts.iter().map(|it| it.purge_own(from))).await)
+        };
+        Ok(self.routed_in_one_keyspace(purge).await?.1.iter().sum())
     }
 
     async fn purge_own(&self, mut from: QueuedJobId) -> Result<u64, Failure> {

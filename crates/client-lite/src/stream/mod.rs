@@ -30,7 +30,8 @@ use atoll_api::{
     Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
     StreamStatus, StreamUpdate, dead_letters_of, stream_home,
 };
-use atoll_base::{Code, Failure, Feature, KeyspaceId};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
+use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -236,13 +237,17 @@ impl Stream {
     /// when a worker has the next dead letter or before cluster format 3; otherwise as
     /// [`Keyspace::put`]. The message says how many were moved before.
     pub async fn redrive(&self, limit: Option<u64>) -> Result<u64, Failure> {
-        self.routed(|record| async move {
+        let redrive = |stream: Self, record: Option<Partitions>| async move {
             let mut moved = 0;
-            for part in self.parts(record.as_ref()) {
+            for part in stream.parts(record.as_ref()) {
                 match part.redrive_own(limit.unwrap_or(u64::MAX), &mut moved).await {
                     Ok(()) => {}
                     Err(failure) if moved == 0 => return Err(failure),
-                    Err(failure) => {
+                    Err(mut failure) => {
+                        // Otherwise the call would start again in another stream of this name.
+                        if partitions::is_missing(&failure) {
+                            failure.happened = Happened::Maybe;
+                        }
                         let message =
                             format!("{}; {moved} dead letters were moved", failure.message);
                         return Err(Failure { message, ..failure });
@@ -250,8 +255,8 @@ impl Stream {
                 }
             }
             Ok(moved)
-        })
-        .await
+        };
+        Ok(self.routed_in_one_keyspace(redrive).await?.1)
     }
 
     async fn redrive_own(&self, limit: u64, moved: &mut u64) -> Result<(), Failure> {

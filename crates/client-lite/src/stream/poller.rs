@@ -92,8 +92,10 @@ impl Poller {
                     membership.end();
                     // If this fails, the messages go to other workers when the session ends.
                     let _ = membership.leave(false).await;
-                    if self.builder.parent.is_some() {
-                        // The stream that has the name now has other partitions.
+                    // The stream that has the name now has other partitions, and a bound handle
+                    // does not reach it.
+                    let is_bound = self.builder.stream.keyspace.bound_id.is_some();
+                    if self.builder.parent.is_some() || is_bound {
                         let _ = self.sender.send(Err(failure)).await;
                         return;
                     }

@@ -442,7 +442,12 @@ impl Txn {
     async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
         let mut ids: Vec<KeyspaceId> = Vec::new();
         for name in &self.keyspaces {
-            let id = self.home.inner().keyspace_id(name, deadline).await?;
+            // Deliveries are lost when their keyspace loses its name, so they go by the name.
+            let is_bound = *name == self.home.name && self.home.bound_id.is_some();
+            let id = match is_bound && self.delivered_in.is_empty() {
+                true => self.home.id().await?,
+                false => self.home.inner().keyspace_id(name, deadline).await?,
+            };
             check_deliveries(&self.delivered_in, name, id)?;
             ids.push(id);
         }

@@ -57,6 +57,7 @@ mod leaderless;
 mod lease_copies;
 mod limits;
 mod locks;
+mod long_commands;
 mod members;
 mod memory_shares;
 mod merge;
