@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::description::{StepTarget, Target};
+use crate::lock_op::Guard;
 use crate::query::{KeyEnd, overlap};
 use crate::reply::Reply;
 use crate::resource::Resource;
@@ -91,10 +92,10 @@ impl TxnOp {
         Resource::changed_by_txn(self).contains(&Resource::Tail(stream.clone()))
     }
 
-    /// Whether its locks, once it is prepared, would block a command.
+    /// Whether its locks, once it is prepared with these guards, would block a command.
     #[must_use]
-    pub fn would_stop(&self, op: &Op) -> bool {
-        let held = Resource::held_by(self, &[]);
+    pub fn would_stop(&self, guards: &[Guard], op: &Op) -> bool {
+        let held = Resource::held_by(self, guards);
         let mut stops = Resource::changed_by(op).iter().any(|changed| held.contains(changed));
         accesses_of(op, &mut |wanted, start, end| {
             accesses(self, &mut |access, first, last| {
@@ -134,7 +135,7 @@ mod tests {
             (Op::Put(put("c")), false),
         ];
         for (op, wanted) in cases {
-            assert_eq!(part.would_stop(&op), wanted, "{op:?}");
+            assert_eq!(part.would_stop(&[], &op), wanted, "{op:?}");
         }
         assert!(part.would_stop_reads(b"a", &KeyEnd::Single));
         assert!(!part.would_stop_reads(b"b", &KeyEnd::Single));

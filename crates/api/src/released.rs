@@ -78,7 +78,7 @@ impl TxnOp {
     /// Whether its locks, once it is prepared, would block a command.
     #[must_use]
     pub fn would_stop(&self, op: &Op) -> bool {
-        self.to_internal().would_stop(op)
+        self.to_internal().would_stop(&[], op)
     }
 
     fn to_internal(&self) -> command::TxnOp {

@@ -11,11 +11,12 @@ use atoll_api::command_codec::DEPTH_MAX;
 use atoll_api::control_op::ControlOp;
 use atoll_api::stream_view::{ViewOp, ViewRequest};
 use atoll_api::{
-    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
-    Place, Proposer, Reply, StepTarget, StreamOp, Target, TxnOp, TxnStep, Wait, stream_home,
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, Guard, IntentOp, KeyEnd, LeaseOp,
+    LockOp, Op, Place, Proposer, Reply, StepTarget, StreamOp, Target, TxnOp, TxnStep, Wait,
+    stream_home,
 };
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Retry, Rng, ShardId,
+    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Retry, Rng, ShardId, Time,
     injected_bug,
 };
 use atoll_cluster::leaderless::only_leaderless;
@@ -246,6 +247,9 @@ impl Replica {
         {
             *id = Some(new_lease_id(&caller, turn));
         }
+        if let Op::Lease(LeaseOp::Revoke { id }) = command.op {
+            self.timers.note_ending(id, turn.now);
+        }
         compat::remove_newer_fields(&mut command, turn.format);
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
@@ -415,9 +419,10 @@ impl Replica {
     /// The checks that concern one command each, mostly against what only the leader knows.
     fn check_special_cases(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
         match op {
-            Op::Intent(IntentOp::Prepare { part, .. })
+            Op::Intent(IntentOp::Prepare { part, guards, .. })
                 if self.reads.have_waited_for(part, turn.now)
-                    || self.writes.have_waited_for(part, turn.now)
+                    || self.writes.have_waited_for(part, guards, turn.now)
+                    || self.is_session_ending(guards, turn.now)
                     || self.timers.waiting_schedules.wait_for(part, turn.now) =>
             {
                 atoll_base::cov_mark!("a transaction had to wait for those before it");
@@ -467,6 +472,12 @@ impl Replica {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether a guard belongs to a session that waits for its end (TIMER-6).
+    fn is_session_ending(&self, guards: &[Guard], now: Time) -> bool {
+        let mut sessions = guards.iter().filter_map(|it| self.state_machine()?.session_of(it));
+        sessions.any(|id| self.timers.is_ending(id, now))
     }
 
     /// Checks that the shard holds the command's keys, and the sizes of keys and values.

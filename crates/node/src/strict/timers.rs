@@ -16,6 +16,8 @@
 //!   the lease, fires again shortly.
 //! * **TIMER-5** A shard may have over a million timers, so a new leader starts them in several
 //!   turns. Later effects wait behind them. Those of leases never wait: a keep-alive needs its timer.
+//! * **TIMER-6** A prepared transaction keeps the sessions of its guards alive. So while a session
+//!   should end, the leader prepares no more of them. Overlapping ones could keep its locks forever.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -46,6 +48,8 @@ const LEASES_PER_PAGE: usize = 10_000;
 const LOCKS_PER_PAGE: u32 = 1000;
 /// The delay before a rejected proposal is retried.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How long a session counts as ending after an attempt to end it. The next attempt comes sooner.
+const ENDING_FOR: Duration = Duration::from_secs(1);
 /// The minimum interval between entries that trigger stream retention.
 const CLEANING_PAUSE_MS: u64 = 1000;
 /// The maximum number of keys in a lease's status.
@@ -75,6 +79,10 @@ pub(crate) enum Due {
 }
 
 impl Due {
+    fn of_lease(id: LeaseId) -> RangeInclusive<Self> {
+        Self::Lease { id, birth: 0 }..=Self::Lease { id, birth: u64::MAX }
+    }
+
     /// The expiry command. Stream retention needs only an empty entry, and the command of a control
     /// depends on its state.
     pub(crate) fn op(&self, term: Term) -> Option<Op> {
@@ -106,6 +114,8 @@ struct Timer {
     length: Duration,
     /// The deadline; `None` once the expiry is proposed.
     at: Option<Time>,
+    /// Until when its lease is ending (TIMER-6).
+    ending_until: Time,
 }
 
 /// The timers of one replica while it leads, and the requests and holds that end with time.
@@ -189,7 +199,7 @@ impl Timers {
         let old = old.filter(|old| old.at.is_none() || (old.length == length && length_ms > 0));
         let at = old.map_or(Some(at), |old| old.at);
         self.order.extend(at.map(|at| (at, due.clone())));
-        self.timers.insert(due, Timer { length, at });
+        self.timers.insert(due, Timer { length, at, ending_until: Time::default() });
     }
 
     pub(crate) fn unset(&mut self, due: &Due) {
@@ -283,10 +293,24 @@ impl Timers {
                 // A closed shard rejects every expiry until its merge ends.
                 let at = (!state_machine.is_closed()).then(|| now.after(RETRY_AFTER));
                 self.rearm(&due, at, now);
+                if let Due::Lease { id, .. } = due {
+                    self.note_ending(id, now);
+                }
             } else {
                 self.unset(&due);
             }
         }
+    }
+
+    /// Notes an attempt to end a lease, which a prepared transaction may prevent (TIMER-6).
+    pub(crate) fn note_ending(&mut self, id: LeaseId, now: Time) {
+        for (_, timer) in self.timers.range_mut(Due::of_lease(id)) {
+            timer.ending_until = now.after(ENDING_FOR);
+        }
+    }
+
+    pub(crate) fn is_ending(&self, id: LeaseId, now: Time) -> bool {
+        self.timers.range(Due::of_lease(id)).any(|(_, timer)| now < timer.ending_until)
     }
 
     /// Schedules the next run of stream retention.

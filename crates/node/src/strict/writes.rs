@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use atoll_api::access::count_ranges;
 use atoll_api::{
-    BatchWriter, Command, CommandId, IntentOp, KeyEnd, LeaseOp, LockReply, Op, Reply, Target,
-    TxnOp, TxnResult, Waits,
+    BatchWriter, Command, CommandId, Guard, IntentOp, KeyEnd, LeaseOp, LockReply, Op, Reply,
+    Target, TxnOp, TxnResult, Waits,
 };
 use atoll_base::{Code, Failure, Happened, LeaseId, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::{CallerId, ResponseBody};
@@ -220,9 +220,12 @@ impl Writes {
     }
 
     /// Whether `part` must yield to commands that have waited too long.
-    pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
+    pub(crate) fn have_waited_for(&self, part: &TxnOp, guards: &[Guard], now: Time) -> bool {
         self.aside_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
-            && self.aside.iter().any(|(_, command)| part.would_stop(command.op.without_user()))
+            && self
+                .aside
+                .iter()
+                .any(|(_, command)| part.would_stop(guards, command.op.without_user()))
     }
 
     /// Moves unblocked commands to the front of the queue. Returns whether there were any.

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use atoll_api::refusal::is_lock_elsewhere;
-use atoll_api::{Command, GuardedOp, Op, PutOp};
+use atoll_api::{
+    AcquireOp, Command, GuardedOp, LockOp, LockReply, LockRequestId, Mode, Op, PutOp, Wait,
+};
 use atoll_base::NodeId;
 use atoll_client::{
     Client, Code, Failure, Guard, Happened, HeldLock, Keys, Keyspace, KeyspaceSpec, NewMessage,
@@ -111,6 +113,47 @@ async fn calls_that_wait_for_a_key_keep_their_order_and_their_guard() -> Result<
     held.release().await?;
     assert_lost(puts().await.into_iter().map(|it| it.map(drop)).collect());
     assert_lost(publishes().await.into_iter().map(|it| it.map(drop)).collect());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steady_guarded_writes_do_not_keep_a_lock_from_ending() -> Result<(), Failure> {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let (keys, _) = cluster.keyspace(&client, "other", &[]).await;
+    let locks = client.keyspace("default");
+    for end in ["release", "revoke", "expire"] {
+        let ttl = if end == "expire" { Duration::from_secs(3) } else { 10 * LONG };
+        let (session, _) = locks.leases().grant_only(None, ttl).await?;
+        let claim = LockRequestId { lock: "a".into(), session, request: 1 };
+        let acquire = AcquireOp { claim, mode: Mode::Exclusive, wait: Wait::No, value: "".into() };
+        let LockReply::Acquired { token } = locks.lock_command(LockOp::Acquire(acquire)).await?
+        else {
+            panic!("the lock is free");
+        };
+        let guard = Guard { keyspace: locks.id().await?, lock: "a".into(), token };
+        let guarded = keys.clone().guarded_by(guard);
+        let writers = (0..32).map(|number| {
+            let guarded = guarded.clone();
+            tokio::spawn(async move {
+                loop {
+                    guarded.put(format!("{end}/{number}"), "").await?;
+                }
+            })
+        });
+        let writers = Vec::from_iter(writers);
+        // The writers begin meanwhile. On a slow machine, the session may already have expired.
+        drop(guarded.put("x", "").await);
+        match end {
+            "release" => drop(
+                locks.lock_command(LockOp::Release { lock: "a".into(), session, token }).await?,
+            ),
+            "revoke" => drop(locks.leases().revoke(session).await?),
+            _ => {}
+        }
+        let ended = tokio::time::timeout(LONG, join_all(writers)).await.expect(end);
+        assert_lost(ended.into_iter().map(Result::unwrap).collect());
+    }
     Ok(())
 }
 

@@ -526,6 +526,13 @@ impl StateMachine {
         self.intents.decisions_of(txn).next().is_some()
     }
 
+    /// The session that holds the lock of a guard, if this shard has that lock.
+    #[must_use]
+    pub fn session_of(&self, guard: &Guard) -> Option<LeaseId> {
+        let is_of_keyspace = guard.keyspace == self.scope.keyspace;
+        self.locks.session_of(&guard.lock, guard.token).filter(|_| is_of_keyspace)
+    }
+
     /// Whether a command would be refused with `conflict` now. Steps of transactions over several
     /// shards never wait, so this is false for them.
     #[must_use]
