@@ -385,6 +385,8 @@ export class Reader extends Feed<Message> {
       if (page.heartbeat) continue;
       birth = page.birth;
       this.#suffix = suffixOf(page.position);
+      // A bare offset, such as 0, is only the start of a stream with partitions.
+      if (page.partition !== undefined) this.#offsets.delete(undefined);
       for (const message of page.messages) {
         this.#offsets.set(page.partition, message.offset + 1n);
         yield new Message(message, page.partition);

@@ -178,7 +178,7 @@ impl streams_server::Streams for Services {
             stream.status_with_end(counts_only).await.map_err(refused)?;
         Ok(Response::new(pb::StreamInfoResponse {
             subjects: stream.subjects(),
-            end: end.to_string(),
+            end: encode_position(&end, !partitions.is_empty()),
             partitions: partitions.into_iter().map(encode_stream_info).collect(),
             ..encode_stream_info(total)
         }))
@@ -532,6 +532,12 @@ impl streams_server::Streams for Services {
     }
 }
 
+/// A bare offset is left out, since a node of 0.5.0 would refuse it as a position.
+fn encode_position(position: &StreamPosition, has_partitions: bool) -> String {
+    let is_offset = !has_partitions && position.stream_id().is_none();
+    if is_offset { String::new() } else { position.to_string() }
+}
+
 /// Sends a reader's messages page by page.
 async fn send_messages(
     mut reader: MessageReader,
@@ -554,7 +560,8 @@ async fn send_messages(
         left -= page.messages.len() as u64;
         let partition = reader.partition();
         let position = reader.position().map(|it| it.with_next(partition, resume));
-        let position = position.map(|it| it.to_string()).unwrap_or_default();
+        let position =
+            position.map(|it| encode_position(&it, partition.is_some())).unwrap_or_default();
         let page = atoll_transport::call::encode_messages(page, resume);
         out.send_and_pause(pb::StreamReadResponse { partition, position, ..page }).await?;
     }

@@ -9,7 +9,7 @@ use atoll_api::queued_job::{
 };
 use atoll_api::refusal::Refusal;
 use atoll_api::{Appended, NewMessage, Reply, StreamOp, StreamReply, is_dead_letters};
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Timestamp};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, ShardId, Timestamp};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
@@ -267,7 +267,7 @@ impl Stream {
         let (stream, mut job) = match Turn::take_sent(&mut turn) {
             Some(Sent::Applied(applied)) => {
                 let job = PublishedJob::new(partition, publisher::appended(applied.reply)?);
-                (self.of_group(keyspace), job)
+                (self.of_group((applied.shard, partition), keyspace), job)
             }
             _ => {
                 let stream = self.until(deadline);
@@ -282,8 +282,16 @@ impl Stream {
 
     /// The handle for the ids of a call that a group has sent. `began_in` is the keyspace that had
     /// the name when the call began, so no job gets the id of a later stream.
-    pub(super) fn of_group(&self, began_in: Option<KeyspaceId>) -> Self {
-        let id = began_in.or_else(|| self.keyspace.known_id());
+    ///
+    /// Without partitions, a group follows the name into a new keyspace, which its shard then shows.
+    pub(super) fn of_group(
+        &self,
+        (shard, partition): (ShardId, Option<u32>),
+        began_in: Option<KeyspaceId>,
+    ) -> Self {
+        let of_shard = self.keyspace.inner().map.load().shard(shard).ok().map(|it| it.keyspace);
+        let id = of_shard.filter(|_| partition.is_none()).or(began_in);
+        let id = id.or_else(|| self.keyspace.known_id());
         id.map_or_else(|| self.clone(), |id| self.bound_to(id))
     }
 

@@ -106,7 +106,7 @@ impl Stream {
         let (stream, mut published) = match Turn::take_sent(&mut turn) {
             Some(Sent::Applied(applied)) => {
                 let job = PublishedJob::new(partition, publisher::appended(applied.reply)?);
-                (self.of_group(keyspace), job)
+                (self.of_group((applied.shard, partition), keyspace), job)
             }
             _ => {
                 let stream = self.until(deadline);
@@ -137,9 +137,10 @@ impl Stream {
         let keyspace = self.keyspace.known_id();
         let (mut turn, deadline) = self.keyspace.turn(key, Some(Access::Write), offer).await?;
         let (stream, mut outcome) = match Turn::take_sent(&mut turn) {
-            Some(Sent::Applied(applied)) => {
-                (self.of_group(keyspace), cancelled(applied.reply, partition)?)
-            }
+            Some(Sent::Applied(applied)) => (
+                self.of_group((applied.shard, partition), keyspace),
+                cancelled(applied.reply, partition)?,
+            ),
             _ => {
                 let stream = self.until(deadline);
                 Turn::run(turn.as_ref(), pin!(stream.remove_named(name))).await?

@@ -63,7 +63,10 @@ impl StreamPosition {
         Err(Failure::new(Code::InvalidArgument, text))
     }
 
-    pub(super) fn stream_id(&self) -> Option<StreamId> {
+    /// For gateways: the id of its stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream_id(&self) -> Option<StreamId> {
         self.stream_id
     }
 
