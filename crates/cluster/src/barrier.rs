@@ -22,53 +22,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_api::{IntentReply, KeyRange, OpenTxn, PartKey, Reply, TxnId};
+use atoll_api::{IntentReply, KeyRange, OpenTxn, PartKey, Reply};
 use atoll_base::ordkey::successor;
-use atoll_base::{
-    Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp, injected_bug,
-};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, injected_bug};
 
 use crate::call::{moved, unexpected};
+use crate::pause::{Pause, Paused, Resume};
 use crate::request::{RequestBody, ResponseBody};
-
-/// The longest pause that a leader grants.
-pub const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// Asks a leader to propose no writes for a while.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Pause {
-    /// Tells it from the other pauses of the shard.
-    pub id: u64,
-    /// Keys that the shard must hold.
-    pub range: KeyRange,
-    /// When the pause ends without a [`Resume`].
-    pub time: Duration,
-}
-
-/// The state of a paused shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Paused {
-    /// The last entry that it has applied.
-    pub applied: (Term, LogIndex),
-    /// All keys that it holds.
-    pub held: KeyRange,
-    /// The prepared transactions that write keys of the pause's range.
-    pub intents: Vec<OpenTxn>,
-    /// The transactions that it has committed as their anchor, with their commit times.
-    pub decisions: Vec<(OpenTxn, Option<Timestamp>)>,
-}
-
-/// Ends a pause. The response has the shard's revision after the `commits`. It is a `Conflict` if
-/// the shard has changed since it was paused.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Resume {
-    /// That of the pause.
-    pub id: u64,
-    /// As in the response to the pause.
-    pub applied: (Term, LogIndex),
-    /// The intents to resolve first, with their commit times.
-    pub commits: Vec<(TxnId, Option<Timestamp>)>,
-}
 
 /// One request of a barrier.
 #[derive(Debug)]
@@ -264,10 +224,12 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::TxnId;
     use atoll_api::UserHash;
-    use atoll_base::{ClientId, Sequence};
+    use atoll_base::{ClientId, LogIndex, Sequence, Term};
 
     use super::*;
+    use crate::pause::PAUSE_MAX;
 
     const KEYSPACE: KeyspaceId = KeyspaceId(3);
 

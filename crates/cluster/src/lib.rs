@@ -14,7 +14,7 @@
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
 //! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
 //! - [`txn`]: transactions over several shards.
-//! - [`barrier`], [`snapshot`]: several shards at one moment, for scans and for backups.
+//! - [`barrier`], [`pause`], [`snapshot`]: several shards at one moment, for scans and for backups.
 //! - [`lease_walk`]: visits the copies of a lease after splits.
 //! - [`subjects`]: publish-subscribe: which subscriptions and peers get a message.
 
@@ -33,6 +33,7 @@ pub mod knobs;
 mod lane_address;
 pub mod leaderless;
 pub mod lease_walk;
+pub mod pause;
 pub mod placement;
 pub mod plan;
 pub mod quota;

@@ -13,9 +13,9 @@ use atoll_base::{
 };
 use bytes::Bytes;
 
-use crate::barrier::{Pause, Paused, Resume};
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
+use crate::pause::{Pause, Paused, Resume};
 use crate::quota::{QuotaRequest, QuotaResponse};
 use crate::replica_status::ReplicaStatus;
 use crate::reservation::Reservation;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_api::KeyRange;
 use atoll_base::{Code, Failure, Revision, ShardId};
-use atoll_cluster::barrier::PAUSE_MAX;
+use atoll_cluster::pause::PAUSE_MAX;
 use tokio::time::Instant;
 
 /// The time after which a leader resumes by itself, unless the last barrier has taken longer.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::Time;
-use atoll_cluster::barrier::PAUSE_MAX;
+use atoll_cluster::pause::PAUSE_MAX;
 
 /// How long after a pause has begun another one may still join it. Without this limit, barriers that
 /// overlap could keep a write waiting for good.

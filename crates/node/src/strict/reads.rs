@@ -16,7 +16,7 @@ use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, Reply
 use atoll_base::{
     Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
 };
-use atoll_cluster::barrier::Paused;
+use atoll_cluster::pause::Paused;
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
 use atoll_state_machine::StateMachine;
 use bytes::Bytes;

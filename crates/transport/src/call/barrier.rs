@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_api::{KeyRange, OpenTxn, UserHash};
 use atoll_base::{Failure, LogIndex, Revision, Term, Timestamp};
-use atoll_cluster::barrier::{Pause, Paused, Resume};
+use atoll_cluster::pause::{Pause, Paused, Resume};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_wire::v1 as pb;
 

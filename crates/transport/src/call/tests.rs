@@ -6,7 +6,7 @@ use atoll_base::{
     ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
     Sequence, ShardId, Term, Time,
 };
-use atoll_cluster::barrier::{Pause, Paused, Resume};
+use atoll_cluster::pause::{Pause, Paused, Resume};
 use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{
     CallerId, ConfirmedMembers, Consistency, FollowerStatus, Include, KeepAliveResponse,
