@@ -638,5 +638,5 @@ fn watch_that_stays_with_a_cut_off_replica_is_caught() {
 #[test]
 fn commit_that_is_refused_without_the_log_is_caught() {
     let (name, bug) = ("transactions_meet_reservations.txt", InjectedBug::CommitRefusedUnlogged);
-    is_caught_by_script(name, bug, &["transfers", "serializability"]);
+    is_caught_by_script(name, bug, &["transfers", "serializability", "lists: Append"]);
 }
