@@ -76,7 +76,9 @@ async fn interrupt_restore(cluster: &Cluster, client: &Client, path: &str) {
 async fn await_loaded_block(client: &Client, process: Process) {
     eventually("a block is loaded", LONG, async || {
         for name in names(client).await.iter().filter(|name| name.starts_with("atoll.restore.")) {
-            if !content(client, name).await.is_empty() {
+            // The first block of a shard replaces its history, so no single moment would last.
+            let keys = client.keyspace(name).scan(Keys::all()).stale(None);
+            if keys.count().await.is_ok_and(|count| count > 0) {
                 return Ok(());
             }
         }

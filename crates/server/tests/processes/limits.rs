@@ -336,7 +336,10 @@ impl<'a> Team<'a> {
             Some(ended) = waiting.next() => ended,
             later = read(false) => later,
         };
-        self.hold(waiting);
+        // A call that is refused too late must still end, or it keeps its room in the connection.
+        let mut task = tokio::task::JoinSet::new();
+        task.spawn(waiting.count());
+        self.hold(task);
         result
     }
 
