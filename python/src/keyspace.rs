@@ -130,12 +130,13 @@ impl Keyspace {
         self.0.call(|it| async move { it.delete(key).await })
     }
 
-    fn delete_range(&self, range: Range<'_>) -> PyResult<Call> {
+    fn delete_range(&self, range: Range<'_>, atomic: bool) -> PyResult<Call> {
         let keys = range.keys()?;
         self.0.call(|it| async move {
             match keys.is_empty() {
                 true => Ok(0),
-                false => Ok(it.delete_range(keys, Previous::Drop).await?.count),
+                false if atomic => Ok(it.delete_range(keys, Previous::Drop).await?.count),
+                false => it.delete_in_batches(keys).await,
             }
         })
     }

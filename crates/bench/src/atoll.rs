@@ -231,7 +231,7 @@ impl target::Client for Client {
     }
 
     async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
-        let batch = self.keyspace.batch();
+        let batch = self.keyspace.batch().shard_by_shard();
         pairs.into_iter().fold(batch, |batch, (key, value)| batch.put(key, value)).commit().await?;
         Ok(())
     }

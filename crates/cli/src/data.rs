@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use atoll_api::{Expiry, Write};
 use atoll_client::{
-    Bytes, Consistency, Keys, Keyspace, LeaseId, Protocol, PutOp, ReadOptions, Revision, Scan,
-    Written,
+    Bytes, Code, Consistency, Failure, Happened, Keys, Keyspace, LeaseId, Previous, Protocol,
+    PutOp, ReadOptions, Revision, Scan, Written,
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 use atoll_text::quantity;
@@ -337,7 +337,7 @@ impl DeleteArgs {
         if self.all && !self.yes && has_terminal() {
             confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
         }
-        let deleted = keyspace.delete_in_batches(keys).await?;
+        let deleted = delete_all(&keyspace, keys).await?;
         self.kv.save(&keyspace)?;
         let text = format!("{deleted} deleted");
         self.kv.format().print_or_note(json!({ "deleted": deleted }), text)?;
@@ -346,6 +346,19 @@ impl DeleteArgs {
             _ => Ok(Ended::Success),
         }
     }
+}
+
+/// Deletes the keys in one transaction if they fit, and otherwise says that they don't.
+async fn delete_all(keyspace: &Keyspace, keys: Keys) -> Result<u64, Failure> {
+    if !keyspace.protocol().await?.is_hashed() {
+        match keyspace.delete_range(keys.clone(), Previous::Drop).await {
+            Err(failure) if failure.code == Code::TooLarge && failure.happened == Happened::No => {
+                note!("the range is too large for one transaction, so it is deleted in batches");
+            }
+            deleted => return deleted.map(|it| it.count),
+        }
+    }
+    keyspace.delete_in_batches(keys).await
 }
 
 /// `atoll scan`.

@@ -108,6 +108,9 @@ impl RewindArgs {
         note!("rewinding with --to {}; --to {} undoes this", show(time), show(undo_time));
         let report = rewind.apply().await?;
         forget();
+        if report.is_divided {
+            note!("the rewind took several transactions, so readers may have seen a part of it");
+        }
         self.print(&report, time, Some(undo_time))
     }
 

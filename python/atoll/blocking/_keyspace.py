@@ -73,7 +73,7 @@ class Keyspace:
         return run(self._native.increment((key, amount, min, max, ttl)))
 
     def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
-        """Sets many keys with few requests. Unlike a transaction, it may fail in part.
+        """Sets many keys. Up to 512 keys and 1 MiB in 64 shards are one transaction; a larger call may fail in part.
 
         `pairs` is a dict, a pandas Series with the keys as its index, or (key, value) pairs.
         """
@@ -83,9 +83,14 @@ class Keyspace:
         """Deletes a key, and returns whether it existed."""
         return run(self._native.delete(key))
 
-    def delete_range(self, prefix: Data | None = None, *, start: Data | None = None, end: Data | None = None) -> int:
-        """Deletes a range, shard by shard, and returns the number of keys. All keys have the prefix ""."""
-        return run(self._native.delete_range(stated_range(prefix, start, end)))
+    def delete_range(
+        self, prefix: Data | None = None, *, start: Data | None = None, end: Data | None = None, atomic: bool = True
+    ) -> int:
+        """Deletes a range in one transaction, and returns the number of keys. All keys have the prefix "".
+
+        With `atomic=False` it deletes in batches, so the range may exceed the limits of a transaction.
+        """
+        return run(self._native.delete_range(stated_range(prefix, start, end), atomic))
 
     def scan(
         self,

@@ -342,10 +342,8 @@ impl<'a> Description<'a> {
                 extension: newer_steps(part),
                 space: match part {
                     _ if ack_count(part) > 0 => Space::Frees,
-                    // A guarded delete must pass a full disk, also if its lock is in another shard.
-                    _ if matches!(op, IntentOp::Commit { .. }) && only_deletes(part) => {
-                        Space::DeletesKeys
-                    }
+                    // A delete must pass a full disk, also if it has keys or a lock in another shard.
+                    _ if only_deletes(part) => Space::DeletesKeys,
                     _ if !guards.is_empty() && *part == TxnOp::default() => Space::DeletesKeys,
                     _ => Space::Grows,
                 },

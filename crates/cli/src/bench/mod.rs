@@ -187,7 +187,7 @@ impl BenchArgs {
         let value = Bytes::from(vec![b'v'; self.value_size]);
         let mut running = JoinSet::new();
         for first in (0..self.keys).step_by(FILL_BATCH as usize) {
-            let mut batch = keyspace.batch();
+            let mut batch = keyspace.batch().shard_by_shard();
             for i in first..(first + FILL_BATCH).min(self.keys) {
                 batch = batch.put(key(i), value.clone());
             }

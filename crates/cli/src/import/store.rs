@@ -93,7 +93,9 @@ impl Writer {
             Sent::Never => self.keyspace.batch(),
             Sent::Maybe => self.keyspace.batch().skip_unchanged(),
         };
-        let batch = pairs.iter().fold(batch, |all, it| all.put(it.key.clone(), it.value.clone()));
+        let batch = pairs
+            .iter()
+            .fold(batch.shard_by_shard(), |all, it| all.put(it.key.clone(), it.value.clone()));
         let result = match self.writes.acquire().await {
             Ok(_permit) => batch.commit().await,
             Err(_) => return pairs.iter().map(|_| Ok(Stored::NotSent)).collect(),

@@ -36,6 +36,9 @@ pub(crate) async fn keyspace(ks: &Keyspace, call: &Call) -> Outcome {
         "increment" if call.has_no_options() => ks.increment(key, amount).await?.into(),
         "increment" => ks.increment_with(increment(call, "0", "1")).await?.into(),
         "delete" => ks.delete(key).await?.into(),
+        "delete_range" if call.get("atomic") == false => {
+            ks.delete_in_batches(call.keys()).await?.into()
+        }
         "delete_range" => ks.delete_range(call.keys(), Previous::Drop).await?.count.into(),
         "scan" => keep_scan(ks.scan(call.keys()), call),
         "watch" => {

@@ -7,6 +7,7 @@ use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::Protocol;
+use atoll_cluster::txn::SHARDS_MAX;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -21,9 +22,9 @@ pub(crate) const STEPS_MAX: usize = 512;
 /// Maximum bytes of keys and values per shard transaction.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
 
-/// A batch of puts and deletes. It is sent as one transaction per shard, or several above 512
-/// writes or 1 MiB. Each such part is atomic, but the batch as a whole is not. If a key is written
-/// more than once, the last write wins.
+/// A batch of puts and deletes. In a strict keyspace it is one transaction, if it has at most 512
+/// writes and 1 MiB in 64 shards. A larger batch is divided, and [`BatchResponse::parts`] says so. If
+/// a key is written more than once, the last write wins.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client_lite::Client) -> Result<(), atoll_client_lite::Failure> {
@@ -37,6 +38,7 @@ pub struct Batch {
     keyspace: Keyspace,
     steps: BTreeMap<Bytes, Option<Bytes>>,
     skips_unchanged: bool,
+    is_atomic_if_small: bool,
 }
 
 /// The result of a batch.
@@ -49,10 +51,15 @@ pub struct BatchResponse {
 }
 
 impl Keyspace {
-    /// Starts a [`Batch`] of writes to any keys. It is not atomic as a whole.
+    /// Starts a [`Batch`] of writes to any keys.
     #[must_use]
     pub fn batch(&self) -> Batch {
-        Batch { keyspace: self.clone(), steps: BTreeMap::new(), skips_unchanged: false }
+        Batch {
+            keyspace: self.clone(),
+            steps: BTreeMap::new(),
+            skips_unchanged: false,
+            is_atomic_if_small: true,
+        }
     }
 }
 
@@ -77,6 +84,13 @@ impl Batch {
     pub fn skip_unchanged(mut self) -> Self {
         self.skips_unchanged = true;
         self
+    }
+
+    /// Commits the writes of each shard separately, which is quicker for bulk loads.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shard_by_shard(self) -> Self {
+        Self { is_atomic_if_small: false, ..self }
     }
 
     /// The number of distinct keys in the batch.
@@ -111,9 +125,16 @@ impl Batch {
         }
         let changes = self.steps.len() as u64;
         let parts = self.parts(deadline).await?;
+        if self.is_one_transaction(parts.len()) {
+            match commit_over_shards(&self.keyspace, parts.concat()).await {
+                // The lock of a guard, or a split, has added a shard too many.
+                Err(Failure { code: Code::TooLarge, happened: Happened::No, .. })
+                    if parts.len() + self.keyspace.guards().len() >= SHARDS_MAX => {}
+                result => return result.map(|()| BatchResponse { changes, parts: 1 }),
+            }
+        }
         let count = parts.len() as u64;
-        let commits =
-            parts.into_iter().map(|(_, then)| commit_part(&self.keyspace, then, deadline));
+        let commits = parts.into_iter().map(|then| commit_part(&self.keyspace, then, deadline));
         let results: Vec<_> = FuturesUnordered::from_iter(commits).collect().await;
         let has_no_effect =
             results.iter().all(|part| part.as_ref().is_err_and(|it| it.happened == Happened::No));
@@ -124,15 +145,26 @@ impl Batch {
         }
     }
 
-    /// The transactions, in key order.
-    async fn parts(&self, deadline: Instant) -> Result<Vec<(ShardId, Vec<TxnStep>)>, Failure> {
+    /// Whether a batch in so many shards would be a single part if they were one shard.
+    fn is_one_transaction(&self, shards: usize) -> bool {
+        let bytes = self.steps.iter().map(|(key, value)| size(key, value.as_ref()));
+        // A transaction over several shards would read the conditions one after the other.
+        self.is_atomic_if_small
+            && !self.skips_unchanged
+            && (2..=SHARDS_MAX).contains(&shards)
+            && self.steps.len() <= STEPS_MAX
+            && bytes.sum::<usize>() <= BYTES_MAX
+    }
+
+    /// The writes in key order, divided at the ends of shards and at the limits.
+    async fn parts(&self, deadline: Instant) -> Result<Vec<Vec<TxnStep>>, Failure> {
         let mut parts: Vec<(ShardId, Vec<TxnStep>)> = Vec::new();
         // A conditional put has its key and value twice, and takes three of a transaction's parts.
         let (mut bytes, weight) = (0, 1 + usize::from(self.skips_unchanged));
         for (key, value) in &self.steps {
             let dest = Where::Key { keyspace: self.keyspace.target(), key };
             let shard = self.keyspace.inner().locate(dest, deadline).await?.shard;
-            let cost = weight * (key.len() + value.as_ref().map_or(0, Bytes::len));
+            let cost = weight * size(key, value.as_ref());
             let fits = parts.last().is_some_and(|(last, steps)| {
                 *last == shard && steps.len() < STEPS_MAX / weight && bytes + cost <= BYTES_MAX
             });
@@ -148,8 +180,12 @@ impl Batch {
                 None => TxnStep::delete(key.clone(), KeyEnd::Single),
             });
         }
-        Ok(parts)
+        Ok(parts.into_iter().map(|(_, steps)| steps).collect())
     }
+}
+
+fn size(key: &Bytes, value: Option<&Bytes>) -> usize {
+    key.len() + value.map_or(0, Bytes::len)
 }
 
 fn put_if_changed(key: &Bytes, value: &Bytes) -> TxnStep {
@@ -161,31 +197,40 @@ fn put_if_changed(key: &Bytes, value: &Bytes) -> TxnStep {
     })
 }
 
-/// Commits one part, and divides it if its shard was split in the meantime.
-fn commit_part(
+/// Commits the writes of one shard. If that was split in the meantime, they stay one transaction.
+async fn commit_part(
     keyspace: &Keyspace,
     then: Vec<TxnStep>,
     deadline: Instant,
+) -> Result<(), Failure> {
+    let key = |step: &TxnStep| step.first_key().cloned().unwrap_or_default();
+    let (Some(first), Some(last)) = (then.first().map(key), then.last().map(key)) else {
+        return Err(Failure::new(Code::InvalidArgument, "a part of a batch is empty"));
+    };
+    let keys = Keys::between(first, successor(&last));
+    let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
+    let dest = Where::Keys { keyspace: keyspace.target(), keys: &keys };
+    match keyspace.write(dest, op, deadline).await {
+        Err(failure) if failure.code == Code::StaleEpoch => {
+            commit_over_shards(keyspace, then).await
+        }
+        result => without_reply(result),
+    }
+}
+
+/// Boxed, so that a batch within one shard does not pay for its size.
+fn commit_over_shards(
+    keyspace: &Keyspace,
+    then: Vec<TxnStep>,
 ) -> BoxFuture<'_, Result<(), Failure>> {
-    Box::pin(async move {
-        let key = |step: &TxnStep| step.first_key().cloned().unwrap_or_default();
-        let (Some(first), Some(last)) = (then.first().map(key), then.last().map(key)) else {
-            return Err(Failure::new(Code::InvalidArgument, "a part of a batch is empty"));
-        };
-        let keys = Keys::between(first, successor(&last));
-        let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
-        let dest = Where::Keys { keyspace: keyspace.target(), keys: &keys };
-        let failure = match keyspace.write(dest, op, deadline).await {
-            Err(failure) if failure.code == Code::StaleEpoch && then.len() > 1 => failure,
-            // An earlier attempt was applied, and its reply is not needed.
-            Err(failure) if failure.code == Code::ReplyForgotten => return Ok(()),
-            other => return other.map(drop),
-        };
-        let shards = keyspace.shards(&keys, deadline).await?;
-        let Some(cut) = shards.get(1).map(|shard| &shard.start) else { return Err(failure) };
-        let (left, right): (Vec<_>, Vec<_>) = then.into_iter().partition(|step| key(step) < *cut);
-        commit_part(keyspace, left, deadline).await?;
-        let right = commit_part(keyspace, right, deadline).await;
-        right.map_err(|failure| failure.with_happened(Happened::Maybe))
-    })
+    let txn = TxnOp { then, ..TxnOp::default() };
+    Box::pin(async move { without_reply(keyspace.transact_op(txn).await) })
+}
+
+fn without_reply<T>(result: Result<T, Failure>) -> Result<(), Failure> {
+    match result {
+        // An earlier attempt was applied.
+        Err(failure) if failure.code == Code::ReplyForgotten => Ok(()),
+        other => other.map(drop),
+    }
 }

@@ -5,7 +5,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, Owner, PutOp, Reply};
+use atoll_api::{
+    Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, Owner, PutOp, Reply, TxnOp,
+    TxnResult, TxnStep,
+};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use bytes::Bytes;
@@ -61,7 +64,7 @@ pub struct DeleteResponse {
     pub count: u64,
     /// The deleted pairs in key order, if requested.
     pub previous: Vec<KeyValue>,
-    /// The resulting revision of each affected shard.
+    /// The resulting revision of each affected shard. It is empty for a range over several strict shards.
     pub revisions: Vec<(ShardId, Revision)>,
 }
 
@@ -434,61 +437,68 @@ impl Keyspace {
         deleted(self.command(&key, Op::Delete(op)).await?)
     }
 
-    /// Deletes a range of keys, atomically per shard. Shards are processed in key order, so a
-    /// failure may leave the later ones unchanged.
+    /// Deletes a range of keys. In a strict keyspace, it deletes all of them at one moment or none.
     ///
     /// # Errors
-    /// As [`Keyspace::put`], with `Happened::Maybe` if an earlier shard was processed.
+    /// As [`Keyspace::put`]. `TooLarge` beyond 64 shards, or beyond 100,000 keys or 64 MiB in one
+    /// shard; [`Keyspace::delete_in_batches`] has no limit. In a leaderless keyspace, a failure has
+    /// `Happened::Maybe` if some shards were processed.
     pub async fn delete_range(
         &self,
         keys: Keys,
         previous: Previous,
     ) -> Result<DeleteResponse, Failure> {
-        let mut all = DeleteResponse { count: 0, previous: Vec::new(), revisions: Vec::new() };
-        match self.delete_by_shard(keys, previous, &mut all).await {
-            Ok(()) => Ok(all),
-            Err(failure) if all.revisions.is_empty() => Err(failure),
-            Err(failure) => Err(failure.with_happened(Happened::Maybe)),
+        let deadline = self.deadline();
+        let (key, end) = (keys.start().clone(), keys.key_end());
+        let delete = DeleteOp { key, end, prev_kv: previous.wanted() };
+        loop {
+            let shards = self.shards(&keys, deadline).await?;
+            match &shards[..] {
+                [] => return Ok(DeleteResponse::empty()),
+                [first, ..] if first.protocol.is_hashed() => {
+                    return self.delete_in_all_shards(&keys, delete, deadline).await;
+                }
+                [_] => {}
+                _ => return Box::pin(self.delete_as_transaction(delete)).await,
+            }
+            let dest = Where::Keys { keyspace: self.target(), keys: &keys };
+            match self.send_command(dest, self.guard(Op::Delete(delete.clone())), deadline).await {
+                // The shard was split meanwhile.
+                Err(failure) if failure.code == Code::StaleEpoch => {}
+                applied => return deleted(applied?),
+            }
         }
     }
 
-    async fn delete_by_shard(
-        &self,
-        keys: Keys,
-        previous: Previous,
-        all: &mut DeleteResponse,
-    ) -> Result<(), Failure> {
-        let deadline = self.deadline();
-        let delete = |part: &Keys| {
-            let (key, end) = (part.start().clone(), part.key_end());
-            self.guard(Op::Delete(DeleteOp { key, end, prev_kv: previous.wanted() }))
-        };
-        let mut rest = Some(keys);
-        while let Some(keys) = rest.take() {
-            let shards = self.shards(&keys, deadline).await?;
-            let Some(shard) = shards.first() else { break };
-            if shard.protocol.is_hashed() {
-                // Each shard may hold any of the keys.
-                for shard in self.hashed_shards(&keys).await? {
-                    let dest = Where::Shard(shard);
-                    all.add(self.send_command(dest, delete(&keys), deadline).await?)?;
-                }
-                break;
+    async fn delete_as_transaction(&self, delete: DeleteOp) -> Result<DeleteResponse, Failure> {
+        let txn = TxnOp { then: vec![TxnStep::Delete(delete)], ..TxnOp::default() };
+        match self.transact_op(txn).await?.results.pop() {
+            Some(TxnResult::Delete { deleted, previous }) => {
+                Ok(DeleteResponse { count: deleted, previous, revisions: Vec::new() })
             }
-            let part = keys.clip(&shard.start, shard.end.as_ref());
-            let dest = Where::Keys { keyspace: self.target(), keys: &part };
-            match self.send_command(dest, delete(&part), deadline).await {
-                Ok(applied) => all.add(applied)?,
-                // The shard was split meanwhile.
-                Err(failure) if failure.code == Code::StaleEpoch => {
-                    rest = Some(keys);
-                    continue;
-                }
-                Err(failure) => return Err(failure),
-            }
-            rest = shard.end.as_ref().map(|end| keys.clip(end, None)).filter(|k| !k.is_empty());
+            other => Err(unexpected("a delete", &other)),
         }
-        Ok(())
+    }
+
+    /// Each shard of a leaderless keyspace may hold any of the keys.
+    async fn delete_in_all_shards(
+        &self,
+        keys: &Keys,
+        delete: DeleteOp,
+        deadline: Instant,
+    ) -> Result<DeleteResponse, Failure> {
+        let mut all = DeleteResponse::empty();
+        for shard in self.hashed_shards(keys).await? {
+            let op = self.guard(Op::Delete(delete.clone()));
+            let applied = self.send_command(Where::Shard(shard), op, deadline).await;
+            match applied.and_then(|it| all.add(it)) {
+                Err(failure) if !all.revisions.is_empty() => {
+                    return Err(failure.with_happened(Happened::Maybe));
+                }
+                added => added?,
+            }
+        }
+        Ok(all)
     }
 
     /// Compacts each shard's history to its last `keep` revisions. Returns the oldest readable
@@ -655,6 +665,10 @@ impl GetResponse {
 }
 
 impl DeleteResponse {
+    fn empty() -> Self {
+        Self { count: 0, previous: Vec::new(), revisions: Vec::new() }
+    }
+
     fn add(&mut self, applied: Applied) -> Result<(), Failure> {
         let part = deleted(applied)?;
         self.count += part.count;

@@ -9,7 +9,7 @@ use crate::rpc::keys::Keys;
 const BATCH_KEYS: u64 = 10_000;
 
 impl Keyspace {
-    /// Deletes a range of any size and returns the number of keys.
+    /// Deletes a range of any size, one shard after the other, and returns the number of keys.
     ///
     /// Where a shard has more than [`Keyspace::delete_range`] takes (100,000 keys or 64 MiB), its
     /// keys are read and deleted in batches. Each batch has its own revision and timeout, and keys

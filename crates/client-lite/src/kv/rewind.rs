@@ -14,10 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use atoll_api::{
-    Compare, CompareTarget, KeyEnd, KeyValue, Op, PutOp, Relation, Reply, TxnOp, TxnResult, TxnStep,
+    Compare, CompareTarget, Expiry, KeyEnd, KeyValue, Op, PutOp, Relation, Reply, TxnOp, TxnResult,
+    TxnStep,
 };
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId, Timestamp};
 use atoll_cluster::RequestBody;
 use atoll_cluster::quota::QuotaRequest;
 use bytes::Bytes;
@@ -27,13 +28,15 @@ use futures_util::stream::FuturesUnordered;
 
 use super::batch::{BYTES_MAX, STEPS_MAX};
 use super::keyspace::{Keyspace, is_internal};
-use super::past::rfc3339;
+use super::past::{millis, rfc3339};
 use super::scan::Scan;
 use super::snapshot::SnapshotKeyspace;
 use crate::rpc::bulk::wait_for_rate_quotas;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 
+/// The keys of one transaction. Each has a step with its conditions.
+const KEYS_MAX: usize = STEPS_MAX / 2;
 /// The writes that are sent together are limited in number and in bytes.
 const REQUESTS_AT_ONCE: usize = 128;
 const BYTES_AT_ONCE: usize = 16 * BYTES_MAX;
@@ -100,6 +103,8 @@ pub struct RewindReport {
     pub leased: u64,
     /// Keys that are left alone, because they were written after the rewind was planned.
     pub overwritten: u64,
+    /// Whether [`Rewind::apply`] has needed several transactions.
+    pub is_divided: bool,
     /// The first few keys that change.
     pub examples: Vec<(Bytes, RewindAction)>,
 }
@@ -158,7 +163,7 @@ impl Keyspace {
         let present = client.snapshot([name]).await?;
         // Clients of etcd can use any keyspace with one shard. Their watchers resume after the
         // revision of their last event, and would miss its others.
-        let batch_keys_max = if present.parts().count() == 1 { 1 } else { STEPS_MAX / 2 };
+        let batch_keys_max = if present.parts().count() == 1 { 1 } else { KEYS_MAX };
         let id = keyspace.id().await?;
         // The snapshots were taken by name.
         if client.keyspace(name).known_id() != Some(id) {
@@ -200,9 +205,10 @@ impl Rewind {
         Ok(RewindReport { leased: differences.leased, ..report })
     }
 
-    /// Writes the old values, in many transactions. A key that was written since the rewind was
-    /// planned keeps that write. For a key that gets a TTL back, this is checked just before its
-    /// write and not with it. Streams, locks and leases do not change.
+    /// Writes the old values. That is one transaction for up to 256 keys and 1 MiB in 64 shards, but
+    /// one for each key in a keyspace with one shard, which clients of etcd may watch. A key
+    /// that was written since the rewind was planned keeps that write. Streams, locks and leases do
+    /// not change.
     ///
     /// It slows down at a rate quota. A byte quota refuses it only if the result does not fit, and
     /// never with the role `root`, whose client is then exempt from byte quotas for ten seconds.
@@ -210,7 +216,10 @@ impl Rewind {
     /// # Errors
     /// As [`Keyspace::put`]. Some keys may then have their old values: plan the rewind again.
     pub async fn apply(self) -> Result<RewindReport, Failure> {
-        let mut report = RewindReport::default();
+        if let Some(report) = wait_for_rate_quotas(self.apply_at_once()).await? {
+            return Ok(report);
+        }
+        let mut report = RewindReport { is_divided: true, ..RewindReport::default() };
         let passes: &[fn(&Undo) -> bool] = match self.has_byte_quota {
             true => &[Undo::frees_space, |undo| !undo.frees_space()],
             false => &[|_| true],
@@ -219,6 +228,39 @@ impl Rewind {
             wait_for_rate_quotas(self.apply_some(*is_wanted, &mut report)).await?;
         }
         Ok(report)
+    }
+
+    /// Writes all keys in one transaction. `None` if they don't fit, or if one has changed.
+    async fn apply_at_once(&self) -> Result<Option<RewindReport>, Failure> {
+        let (mut differences, mut all, mut bytes) = (self.differences(), Vec::new(), 0);
+        while let Some(undo) = differences.next().await? {
+            bytes += undo.size();
+            all.push(undo);
+            if all.len() > self.batch_keys_max || all.len() > 1 && bytes > BYTES_MAX {
+                return Ok(None);
+            }
+        }
+        let mut report = RewindReport { leased: differences.leased, ..RewindReport::default() };
+        if all.is_empty() {
+            return Ok(Some(report));
+        }
+        // With a condition in each step, the keys would be read one after the other.
+        let compares = all.iter().flat_map(Undo::compares).collect();
+        let txn =
+            TxnOp { compares, then: all.iter().map(Undo::write).collect(), otherwise: Vec::new() };
+        match self.keyspace.transact_op(txn).await {
+            Ok(done) if done.succeeded => {
+                all.into_iter().for_each(|undo| report.add(undo));
+                Ok(Some(report))
+            }
+            // The next attempt leaves out the keys that were written meanwhile, or that this one wrote.
+            Ok(_) | Err(Failure { code: Code::ReplyForgotten, .. }) => Ok(None),
+            // A full byte quota may admit the writes that free space, and then the others.
+            Err(Failure {
+                code: Code::TooLarge | Code::DiskFull, happened: Happened::No, ..
+            }) => Ok(None),
+            Err(failure) => Err(failure),
+        }
     }
 
     async fn apply_some(
@@ -236,8 +278,7 @@ impl Rewind {
             }
             let size = next.as_ref().map_or(0, Undo::size);
             let is_full = batch.len() >= self.batch_keys_max || bytes + size > BYTES_MAX;
-            let expires = batch.last().into_iter().chain(&next).any(|it| it.expires_at().is_some());
-            if !batch.is_empty() && (is_full || expires || next.is_none()) {
+            if !batch.is_empty() && (is_full || next.is_none()) {
                 sent_bytes += take(&mut bytes);
                 writes.push(self.write(take(&mut batch)));
             }
@@ -296,26 +337,13 @@ impl Rewind {
         !failures.any(|it| it.code == Code::PermissionDenied)
     }
 
-    /// Writes one key with a TTL, or several without in one transaction per shard. Moves the keys
-    /// that are finished to `done`.
+    /// Writes the keys in one transaction per shard. Moves those that are finished to `done`.
     async fn try_write(
         &self,
         batch: &mut Vec<Undo>,
         done: &mut Vec<(Undo, bool)>,
     ) -> Result<(), Failure> {
         let keyspace = &self.keyspace;
-        if let [Undo { key, seen, past: Some((value, Some(time))), .. }] = &batch[..] {
-            let put = PutOp { key: key.clone(), value: value.clone(), ..PutOp::default() };
-            // A transaction can't set a TTL.
-            let is_unchanged =
-                keyspace.get(key.clone()).await?.map(|kv| kv.mod_revision).unwrap_or_default()
-                    == *seen;
-            if is_unchanged {
-                keyspace.put_op_until(put, *time).await?;
-            }
-            done.extend(batch.drain(..).map(|undo| (undo, is_unchanged)));
-            return Ok(());
-        }
         let mut deadline = keyspace.deadline();
         while let (Some(first), Some(last)) = (batch.first(), batch.last()) {
             let keys = Keys::between(first.key.clone(), successor(&last.key));
@@ -339,13 +367,18 @@ impl Rewind {
                 }
                 Err(failure) => return Err(failure),
             };
-            let is_written =
-                |at| !matches!(results.get(at), Some(TxnResult::Txn { succeeded: false, .. }));
-            done.extend(batch.drain(..count).enumerate().map(|(at, undo)| (undo, is_written(at))));
+            done.extend(
+                batch.drain(..count).enumerate().map(|(at, undo)| (undo, is_written(&results, at))),
+            );
             deadline = keyspace.deadline();
         }
         Ok(())
     }
+}
+
+/// Whether the conditions of a key's step have held. Results that were forgotten are empty.
+fn is_written(results: &[TxnResult], step: usize) -> bool {
+    !matches!(results.get(step), Some(TxnResult::Txn { succeeded: false, .. }))
 }
 
 impl RewindReport {
@@ -370,10 +403,6 @@ impl RewindReport {
 }
 
 impl Undo {
-    fn expires_at(&self) -> Option<SystemTime> {
-        self.past.as_ref()?.1
-    }
-
     fn size(&self) -> usize {
         let compare = self.replaces.as_ref().map_or(0, |value| self.key.len() + value.len());
         2 * self.key.len() + self.past.as_ref().map_or(0, |(value, _)| value.len()) + compare
@@ -384,20 +413,35 @@ impl Undo {
     }
 
     fn step(&self) -> TxnStep {
-        let (key, target) = (self.key.clone(), CompareTarget::Mod(self.seen));
-        let write = match &self.past {
-            Some((value, _)) => TxnStep::put(key.clone(), value.clone()),
-            None => TxnStep::delete(key.clone(), KeyEnd::Single),
-        };
+        TxnStep::Txn(TxnOp {
+            compares: self.compares(),
+            then: vec![self.write()],
+            otherwise: Vec::new(),
+        })
+    }
+
+    fn write(&self) -> TxnStep {
+        let key = self.key.clone();
+        match &self.past {
+            Some((value, None)) => TxnStep::put(key, value.clone()),
+            Some((value, Some(time))) => {
+                let put = PutOp { key, value: value.clone(), ..PutOp::default() };
+                TxnStep::ExpiringPut(put, Expiry::At(Timestamp(millis(*time))))
+            }
+            None => TxnStep::delete(key, KeyEnd::Single),
+        }
+    }
+
+    /// They hold if the key was not written since the rewind was planned.
+    fn compares(&self) -> Vec<Compare> {
         let equals = |target| Compare {
-            key: key.clone(),
+            key: self.key.clone(),
             end: KeyEnd::Single,
             relation: Relation::Equal,
             target,
         };
-        let targets = [Some(target), self.replaces.clone().map(CompareTarget::Value)];
-        let compares = targets.into_iter().flatten().map(equals).collect();
-        TxnStep::Txn(TxnOp { compares, then: vec![write], otherwise: Vec::new() })
+        let value = self.replaces.clone().map(CompareTarget::Value);
+        [Some(CompareTarget::Mod(self.seen)), value].into_iter().flatten().map(equals).collect()
     }
 }
 

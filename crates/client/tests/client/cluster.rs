@@ -250,7 +250,7 @@ async fn scans_go_through_shards_in_order_in_both_directions() {
         batch = batch.put(name.clone(), "v");
     }
     let done = batch.commit().await.unwrap();
-    assert_eq!((done.changes, done.parts), (52, 4));
+    assert_eq!((done.changes, done.parts), (52, 1));
     let got = |kvs: Vec<atoll_client::KeyValue>| -> Vec<String> {
         kvs.into_iter().map(|kv| text(&kv.key)).collect()
     };
@@ -266,7 +266,7 @@ async fn scans_go_through_shards_in_order_in_both_directions() {
     assert_eq!(keys.scan(Keys::prefix("m")).count().await.unwrap(), 2);
     assert_eq!(keys.scan(Keys::all()).count().await.unwrap(), 52);
     let deleted = keys.delete_range(Keys::between("b", "y"), Previous::Drop).await.unwrap();
-    assert_eq!((deleted.count, deleted.revisions.len()), (46, 4));
+    assert_eq!((deleted.count, deleted.revisions.len()), (46, 0));
     let left = keys.scan(Keys::all()).keys_only().collect().await.unwrap();
     assert_eq!(got(left), ["a1", "a2", "y1", "y2", "z1", "z2"]);
 }
@@ -481,22 +481,23 @@ async fn batch_has_no_effect_only_if_no_part_has_one() {
         let keyspace = split(&fake).await.keyspace("split");
         fake.fault(refusal);
         (0..1000).for_each(|_| fake.fault(second));
-        let failure = keyspace.batch().put("a", "1").put("z", "1").commit().await.unwrap_err();
-        assert_eq!(failure.happened, happened);
+        let batch = keyspace.batch().shard_by_shard().put("a", "1").put("z", "1");
+        assert_eq!(batch.commit().await.unwrap_err().happened, happened);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn range_delete_that_fails_in_a_later_shard_may_have_happened() {
+async fn range_delete_that_fails_in_a_later_shard_deletes_nothing() {
     let fake = Fake::new(3);
     let keyspace = split(&fake).await.keyspace("split");
     keyspace.put("a", "1").await.unwrap();
     let last = keyspace.put("z", "1").await.unwrap().shard;
     fake.filter(move |request| (request.shard == last).then_some(Fault::Refuse(Code::TooLarge)));
-    for (start, happened) in [("z", Happened::No), ("a", Happened::Maybe)] {
+    for start in ["z", "a"] {
         let failure = keyspace.delete_range(Keys::from(start), Previous::Drop).await.unwrap_err();
-        assert_eq!(failure.happened, happened);
+        assert_eq!(failure.happened, Happened::No);
     }
+    assert!(keyspace.get("a").await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]

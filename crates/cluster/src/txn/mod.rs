@@ -19,7 +19,7 @@ use atoll_base::ShardId;
 pub use attempt::{Attempt, Outcome};
 pub use branch::Branch;
 pub use coordinator::{Coordinator, Request, Step, is_lost_in_move, outcome_query, recorded_reply};
-pub use plan::{Division, Part, Plan};
+pub use plan::{Division, Part, Plan, SHARDS_MAX};
 pub use range_read::RangeRead;
 pub use settlement::Settlement;
 

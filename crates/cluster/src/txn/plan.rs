@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::descriptor::Descriptor;
 
 /// Shards of one transaction.
-const SHARDS_MAX: usize = 64;
+pub const SHARDS_MAX: usize = 64;
 /// Bytes of keys and values in the part of one shard, where there are several.
 const PART_BYTES_MAX: usize = 8 << 20;
 /// Guards of one transaction: as many as a shard takes in one command.

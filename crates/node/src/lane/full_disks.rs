@@ -130,7 +130,9 @@ impl Replica {
             && holds.is_ok()
             && self.propose_cleanup(Op::DropHistory, turn)
         {
-            self.deleting_since = None;
+            // A delete over several shards may still be prepared here.
+            let may_delete = self.state_machine().is_some_and(|it| it.has_unsettled());
+            self.deleting_since = may_delete.then(|| self.revision());
         }
     }
 }

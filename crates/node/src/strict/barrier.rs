@@ -2,7 +2,7 @@
 
 use atoll_api::{BatchWriter, Command, TxnId};
 use atoll_base::{Code, Failure, LogIndex, Timestamp, injected_bug};
-use atoll_cluster::barrier::{Pause, Resume};
+use atoll_cluster::pause::{Pause, Resume};
 
 use super::reads::ReadOp;
 use super::replica::Replica;

@@ -255,7 +255,8 @@ async fn deleting_frees_a_full_disk() {
         // More than one command may delete.
         let said = done(&cluster, &["delete", "-k", "data", "--prefix=old/", "--timeout=60"]).await;
         let kept = (1..count).step_by(5);
-        assert_eq!(said, format!("{} deleted\n", count as usize - kept.clone().count()));
+        let deleted = format!("{} deleted", count as usize - kept.clone().count());
+        assert_eq!(said.lines().find(|line| !line.contains("in batches")), Some(&*deleted));
         for n in 0..20 {
             keyspace.put(format!("new/{n}"), value.clone()).await.expect("writes resume");
         }

@@ -1,10 +1,13 @@
-//! A scan shows one moment, over pages and shards, through each API.
+//! A scan shows one moment, over pages and shards, through each API. So it also shows which
+//! writes of several keys are atomic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_client::{Bytes, Client, Code, Failure, Increment, Keys, Keyspace, KeyspaceSpec};
+use atoll_client::{
+    Batch, Bytes, Client, Code, Failure, Increment, Keys, Keyspace, KeyspaceSpec, Previous,
+};
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1 as pb;
 use tokio::task::JoinSet;
@@ -12,6 +15,7 @@ use tonic::transport::Channel;
 
 use crate::auth::grpc::Caller;
 use crate::harness::{Cluster, done};
+use crate::past::time_of;
 
 const LONG: Duration = Duration::from_secs(60);
 const ALL: Option<pb::RangeEnd> =
@@ -21,11 +25,11 @@ const ACCOUNTS: [&str; 4] = ["a", "h", "p", "z"];
 const STATES: usize = 40;
 
 fn number(value: &[u8]) -> i64 {
-    str::from_utf8(value).unwrap().parse().unwrap()
+    str::from_utf8(value).expect("text").parse().expect("a number")
 }
 
 async fn values(keyspace: &Keyspace, keys: Keys) -> Vec<i64> {
-    let kvs = keyspace.scan(keys).page_keys(1).collect().await.unwrap();
+    let kvs = keyspace.scan(keys).page_keys(1).collect().await.expect("a scan");
     kvs.iter().map(|kv| number(&kv.value)).collect()
 }
 
@@ -36,7 +40,7 @@ async fn values_by_pages(nodes: &[KvClient<Channel>], descending: bool) -> Vec<i
         pb::RangeRequest { keyspace, end: ALL, limit: 1, descending, ..Default::default() };
     let mut values = Vec::new();
     for mut node in nodes.iter().cycle().cloned() {
-        let page = node.range(request.clone()).await.unwrap().into_inner();
+        let page = node.range(request.clone()).await.expect("a page").into_inner();
         values.extend(page.kvs.iter().map(|kv| number(&kv.value)));
         request.snapshot = page.snapshot;
         match page.next {
@@ -91,7 +95,7 @@ impl Writers {
                     txn.increment("bank", Increment::new(to, 1));
                     Ok::<_, Failure>(())
                 });
-                transfer.await.unwrap();
+                transfer.await.expect("a transfer");
             }
         });
     }
@@ -177,6 +181,44 @@ async fn scans_and_counts_keep_the_order_of_plain_writes() {
     };
     check_states(read, |values| (0..=1).contains(&(values[0] - values[1]))).await;
     writers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_range_deletes_and_rewinds_are_seen_whole() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let (bank, _) = cluster.keyspace(&client, "bank", &["g", "t"]).await;
+    let write = async {
+        for turn in 0..i64::MAX {
+            let put = |batch: Batch, key| batch.put(key, turn.to_string());
+            let done = ACCOUNTS.into_iter().fold(bank.batch(), put).commit().await.unwrap();
+            assert_eq!(done.parts, 1);
+            let time = time_of(&bank, "z").await;
+            assert_eq!(bank.delete_range(Keys::all(), Previous::Drop).await.unwrap().count, 4);
+            let report = bank.rewind(Keys::all(), time).await.unwrap().apply().await.unwrap();
+            assert_eq!((report.restored, report.is_divided), (4, false));
+        }
+    };
+    let is_whole = |values: &[i64]| values.is_empty() || values == [values[0]; 4];
+    tokio::select! {
+        () = write => unreachable!("the writer does not end"),
+        () = check_states(async || values(&bank, Keys::all()).await, is_whole) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_beyond_the_shards_of_a_transaction_say_so() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let keys = Vec::from_iter((100..165).map(|it| it.to_string()));
+    let splits = Vec::from_iter(keys[1..].iter().map(String::as_str));
+    let (bank, _) = cluster.keyspace(&client, "bank", &splits).await;
+    let batch = keys.iter().fold(bank.batch(), |batch, key| batch.put(key.clone(), "1"));
+    assert_eq!(batch.commit().await.unwrap().parts, 65);
+    let refused = bank.delete_range(Keys::all(), Previous::Drop).await.unwrap_err();
+    assert_eq!((refused.code, bank.scan(Keys::all()).count().await.unwrap()), (Code::TooLarge, 65));
+    let said = done(&cluster, &["delete", "-k", "bank", "--all", "--yes"]).await;
+    assert!(said.contains("deleted in batches") && said.contains("65 deleted"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
