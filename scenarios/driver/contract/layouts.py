@@ -10,6 +10,9 @@ from enum import StrEnum
 
 from .table import Case
 
+# With these options, a program itself chooses a shard.
+SHARD_OPTIONS = re.compile(r"from_each=|lease\(key=")
+
 
 class Layout(StrEnum):
     """The cases with faults run only with two shards, since they run one at a time."""
@@ -20,7 +23,8 @@ class Layout(StrEnum):
     RESHAPING = "reshaping"
 
     def has(self, case: Case) -> bool:
-        return self is Layout.TWO_SHARDS or not case.has_faults
+        names_a_shard = any(SHARD_OPTIONS.search(step.expression) for step in case.steps)
+        return self is Layout.TWO_SHARDS or not (case.has_faults or names_a_shard)
 
     def split_keys(self, case: Case) -> list[str]:
         """Where the shards begin at the start of the case."""
