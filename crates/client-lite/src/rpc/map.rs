@@ -289,7 +289,10 @@ impl ShardMap {
     pub(crate) fn find_in(&self, id: KeyspaceId, key: &[u8]) -> Result<&Descriptor, Failure> {
         self.catalog.shard_of(id, key).ok_or_else(|| {
             let Some(keyspace) = self.catalog.keyspace_name(id) else {
-                return Failure::new(Code::NotFound, format!("keyspace {id} does not exist"));
+                return match self.catalog.has_dropped(id) {
+                    true => replaced(&id.to_string()),
+                    false => Failure::new(Code::NotFound, format!("keyspace {id} does not exist")),
+                };
             };
             let key = key.escape_ascii();
             let text =
