@@ -11,6 +11,10 @@ use atoll_cli::output::note;
 use atoll_service::{ConfigError, dev, doctor, serve};
 use clap::{CommandFactory, FromArgMatches, Parser};
 
+// These are dependencies only for their features, as `Cargo.toml` explains.
+#[cfg(test)]
+use {criterion as _, fjall as _, proptest as _};
+
 /// A distributed data store with transactions, watches, locks and leader election
 #[derive(Parser)]
 #[command(name = "atoll", version)]
