@@ -19,6 +19,7 @@ mod copies;
 mod cron_notes;
 mod data;
 mod defragment;
+mod descendants;
 mod diagnostics;
 pub mod doctor;
 mod elect;

@@ -3,8 +3,8 @@
 //! `TERM`, `HUP`, `USR1` and `USR2` are forwarded to the child's process group, as are `INT` and
 //! `QUIT` unless a terminal already delivers them. If what was held is lost, the group gets
 //! `TERM`, then `KILL` after a grace period. On a terminal the child stays in this process's
-//! group, so that input and job control work; signals then reach only the child, not its
-//! descendants. If this process dies, the [`watchdog`](super::watchdog) kills the child and its
+//! group, so that input and job control work; signals then reach only the child. Its
+//! [`descendants`](super::descendants) get `KILL` in any case. If this process dies, the [`watchdog`](super::watchdog) kills the child and its
 //! descendants.
 
 use std::ffi::OsStr;
@@ -24,6 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{broadcast, oneshot};
 
 use super::connect::DataArgs;
+use super::descendants::Descendants;
 use super::exit::{Ended, Problem};
 use super::guard;
 use super::output::{Format, note};
@@ -281,19 +282,24 @@ impl SupervisedCommand {
 
     /// Ends the child and its descendants: with `TERM`, and with `KILL` once `grace` is ready.
     pub(crate) async fn end(mut self, grace: impl Future<Output = ()>) {
+        let mut descendants = Descendants::default();
         if !self.ended.is_terminated() {
+            descendants.add_those_of(self.pid);
             self.send(Signal::TERM);
             tokio::select! {
                 _ = &mut self.ended => {}
                 () = grace => {
+                    descendants.add_those_of(self.pid);
                     self.send(Signal::KILL);
+                    descendants.kill();
                     let _ = self.ended.await;
                     return;
                 }
             }
         }
+        descendants.kill();
         if self.group == Group::Own {
-            // Kill its remaining descendants.
+            // The group also has those whose parents had ended before.
             self.send(Signal::KILL);
         }
     }

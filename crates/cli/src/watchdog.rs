@@ -16,16 +16,23 @@ use super::output::note;
 
 /// Each line replaces the list. A line that the death has cut short is not taken.
 ///
-/// A command on a terminal has no group of its own, so its descendants are looked up in Linux's
-/// `/proc`. Each process is stopped first, so that it can't start another one meanwhile.
+/// A command on a terminal has no group of its own, and programs such as `timeout` leave the command's
+/// group. So its descendants are looked up in Linux's `/proc`. Each process is stopped before it is
+/// killed, so that it can't start another one meanwhile. They are all listed before the first is stopped:
+/// the kernel sends `HUP` to a stopped group that loses its parent, which would cut the others off.
 const SCRIPT: &str = r#"
+children() { cat /proc/"${1#-}"/task/*/children; }
+tree() {
+  echo "$1"
+  for child in $(children "$1"); do tree "$child"; done
+}
 end() {
   kill -s STOP -- "$1"
-  for child in $(cat /proc/"$1"/task/*/children); do end "$child"; done
+  for child in $(children "$1"); do end "$child"; done
   kill -s KILL -- "$1"
 }
 while read -r line; do targets=$line; done
-for target in $targets; do end "$target"; done"#;
+for process in $(for target in $targets; do tree "$target"; done); do end "$process"; done"#;
 
 /// One watchdog serves all commands, since a worker may start hundreds in a second.
 static WATCHDOG: Mutex<Watchdog> = Mutex::new(Watchdog { pipe: None, targets: BTreeSet::new() });

@@ -124,21 +124,45 @@ async fn command_and_its_children_end_when_atoll_is_killed() {
     assert_eq!(shell.run(&["stream", "create", "mail", "--work"]).await.0, 0);
     assert_eq!(shell.run(&["stream", "publish", "mail", "hello"]).await.0, 0);
     for (name, args) in [("lock", "lock m"), ("consume", "stream consume mail --as=sender")] {
-        // The second `atoll` lets the first one go on until it has told its watchdog.
-        let script = format!("sleep 1000 & atoll get k; echo $$ $! >{name}; wait");
+        // The second `atoll` lets the first one go on until it has told its watchdog. `timeout` leaves
+        // the command's process group.
+        let script = format!(
+            "sleep 1000 & plain=$!; timeout 1000 sleep 1000 & atoll get k; echo $$ $plain $! >{name}; wait"
+        );
         let args = Vec::from_iter(args.split(' ').chain(["--", "sh", "-c", &script]));
         let mut process = shell.start(&args);
         let started = async || shell.file(name).ok_or_else(|| process.said());
         let ids = eventually("the command runs", LONG, started).await;
         process.kill();
-        for id in ids.split_whitespace() {
-            eventually("the process has ended", LONG, async || {
-                // An orphan stays a zombie where the first process reaps none.
-                let status = std::fs::read_to_string(format!("/proc/{id}/stat"));
-                status.ok().filter(|it| !it.contains(") Z ")).map_or(Ok(()), Err)
-            })
-            .await;
-        }
+        have_ended(&ids).await;
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn descendants_in_another_group_end_when_the_lock_is_lost() {
+    let cluster = Cluster::start(1, &[]).await;
+    let (client, mut shell) = (cluster.client(LONG).await, Shell::new(&cluster));
+    let script = "timeout 1000 sh -c 'echo $$ >id; exec sleep 1000'; true";
+    let mut process = shell.start(&["lock", "m", "--ttl", "2", "--", "sh", "-c", script]);
+    let started = async || shell.file("id").ok_or_else(|| process.said());
+    let id = eventually("the command runs", LONG, started).await;
+    process.send(Signal::Stop);
+    let _next = within("the next one has it", LONG, client.lock("m").acquire()).await.unwrap();
+    process.send(Signal::Continue);
+    assert_eq!(process.exit_code(LONG).await, 8, "{}", process.said());
+    have_ended(&id).await;
+}
+
+#[cfg(target_os = "linux")]
+async fn have_ended(ids: &str) {
+    for id in ids.split_whitespace() {
+        eventually("the process has ended", LONG, async || {
+            // An orphan stays a zombie where the first process reaps none.
+            let status = std::fs::read_to_string(format!("/proc/{id}/stat"));
+            status.ok().filter(|it| !it.contains(") Z ")).map_or(Ok(()), Err)
+        })
+        .await;
     }
 }
 
