@@ -53,8 +53,10 @@ refusals! {
 /// Translates a failure to etcd's error. The original is attached as metadata.
 pub fn refused(failure: &Failure) -> Status {
     let known = match failure.code {
-        // Only a retry was refused, and etcd's errors for these codes mean that nothing happened.
-        Code::DiskFull | Code::Overloaded if failure.happened != Happened::No => timed_out(),
+        // The write may have been applied; etcd has one error for that.
+        Code::Indeterminate | Code::SessionExpired | Code::ReplyForgotten => leader_failed(),
+        // Only a retry was refused, and etcd's other errors mean that nothing happened.
+        code if code != Code::Internal && failure.happened != Happened::No => timed_out(),
         _ if let Some(known) = Refusal::of(failure).and_then(translate) => known,
         Code::Unauthenticated => no_user(),
         Code::PermissionDenied => permission_denied(),
@@ -68,8 +70,6 @@ pub fn refused(failure: &Failure) -> Status {
         Code::ShuttingDown => stopped(),
         Code::Damaged => corrupt(),
         Code::DeadlineExceeded | Code::Conflict => timed_out(),
-        // The write may have been applied; etcd has one error for that.
-        Code::Indeterminate | Code::SessionExpired | Code::ReplyForgotten => leader_failed(),
         Code::InvalidArgument
         | Code::NotFound
         | Code::PreconditionFailed
@@ -141,4 +141,20 @@ fn translate(refusal: Refusal<'_>) -> Option<Status> {
 /// The error for a response of the wrong type.
 pub fn unexpected(asked: &str) -> Status {
     Status::internal(format!("etcdserver: unexpected response to {asked}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_after_an_attempt_without_a_response_is_a_timeout() {
+        use Code::{Damaged, DiskFull, NoLeader, NotFound, Overloaded, PermissionDenied};
+        for code in [Damaged, DiskFull, NoLeader, NotFound, Overloaded, PermissionDenied] {
+            let failure = Failure::new(code, "refused");
+            assert_ne!(refused(&failure).message(), timed_out().message());
+            let uncertain = failure.with_happened(Happened::Maybe);
+            assert_eq!(refused(&uncertain).message(), timed_out().message());
+        }
+    }
 }
