@@ -8,8 +8,8 @@ use atoll_client_lite::{ClusterStatus, NodeInfo, NodeStatus};
 use atoll_text::finding::{Finding, Level, check_free_space};
 
 const CLOCK_SPREAD_MAX_MS: u64 = 500;
-/// How the versions begin that lose acknowledged writes under load (`docs/advisories.md`).
-const VERSIONS_THAT_LOSE_WRITES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+/// How the versions begin that have a fault of `docs/advisories.md` which this one lacks.
+const VERSIONS_WITH_ADVISORIES: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
 
 pub(super) fn check_hosts(status: &ClusterStatus, format: ClusterFormat) -> Vec<Finding> {
     let nodes: Vec<_> =
@@ -103,11 +103,10 @@ fn check_versions(nodes: &[(NodeId, &NodeInfo)], format: ClusterFormat) -> Optio
 
 /// Only warns, because a script may require the exit code 0 between the steps of the upgrade.
 fn check_advisory(node: NodeId, version: &str) -> Option<Finding> {
-    let loses_writes = VERSIONS_THAT_LOSE_WRITES.iter().any(|start| version.starts_with(start));
-    loses_writes.then(|| {
+    VERSIONS_WITH_ADVISORIES.iter().any(|start| version.starts_with(start)).then(|| {
         let text = format!(
-            "node {node} runs {version}, which can lose acknowledged writes: upgrade it, and read \
-             docs/advisories.md, which also covers later versions"
+            "node {node} runs {version}, which can lose data or give wrong results: upgrade it, \
+             and read docs/advisories.md"
         );
         Finding::warn("advisory", text)
     })
@@ -118,14 +117,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_can_lose_writes_are_named() {
-        for version in ["0.1.0", "0.2.0", "0.3.0"] {
+    fn nodes_with_an_advisory_are_named() {
+        for version in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
             let finding = check_advisory(NodeId(2), version).unwrap();
             assert_eq!(finding.level, Level::Warn);
-            let expected = format!("node 2 runs {version}, which can lose acknowledged writes");
+            let expected = format!("node 2 runs {version}, which can lose data");
             assert!(finding.message.starts_with(&expected), "{}", finding.message);
         }
-        for version in ["0.4.0", "0.10.0", "0.30.1", "1.0.3", env!("CARGO_PKG_VERSION")] {
+        for version in ["0.6.0", "0.10.0", "0.30.1", "1.0.3", env!("CARGO_PKG_VERSION")] {
             assert_eq!(check_advisory(NodeId(2), version), None);
         }
     }
