@@ -82,6 +82,8 @@ pub(crate) struct RangeUser {
     key: Bytes,
     /// Written under its lock, and often in another shard.
     guarded_key: Bytes,
+    /// A shard has said that the lock is elsewhere, and the catalog must yet show a split between the keys.
+    awaits_boundary: bool,
     name: (ClientId, Sequence),
     task: Option<(Task, Time)>,
     /// The reply to the task, which is repeated as if that had been lost.
@@ -101,6 +103,7 @@ impl RangeUser {
             requests: RequestSlots::new(number, 1, rng.fork()),
             key: key_of(user),
             guarded_key: [&key_of(user ^ 1)[..], b"/guarded"].concat().into(),
+            awaits_boundary: false,
             name: (ClientId(rng.next_u64() | 1), Sequence(1)),
             rng,
             task: Some((Task::CreateStream, Time::ZERO)),
@@ -306,6 +309,14 @@ impl RangeUser {
         Ok(())
     }
 
+    /// The client's catalog lags, so a shard counts even if it has been merged since.
+    fn note_boundary(&mut self, ctx: &ClientContext<'_>) {
+        let Some(keyspace) = locate(&self.key, ctx).map(|it| it.keyspace) else { return };
+        let (low, high) = ((&self.key).min(&self.guarded_key), (&self.key).max(&self.guarded_key));
+        let mut shards = ctx.record.catalog.descriptors().filter(|it| it.keyspace == keyspace);
+        self.awaits_boundary &= !shards.any(|it| *low < it.start && it.start <= *high);
+    }
+
     fn on_refusal(&mut self, failure: &Failure, now: Time) -> Result<(), Violation> {
         let Some((task, began)) = self.task.take() else { return Ok(()) };
         let first = self.first_reply.take();
@@ -323,7 +334,10 @@ impl RangeUser {
                 Ok(())
             }
             // This client coordinates no transactions; `guarded_writer` does.
-            (Task::Guarded(_), _) if is_lock_elsewhere(failure) => Ok(()),
+            (Task::Guarded(_), _) if is_lock_elsewhere(failure) => {
+                self.awaits_boundary = true;
+                Ok(())
+            }
             (Task::Guarded(token), Code::PreconditionFailed) if Some(token) == self.released => {
                 self.known.guard_refused(token.0);
                 Ok(())
@@ -364,12 +378,18 @@ impl Caller for RangeUser {
     }
 
     fn pending_work(&self) -> Option<String> {
+        if self.awaits_boundary && !self.has_stopped {
+            return Some(format!("lock {:?} was said to be elsewhere without a split", self.key));
+        }
         let task = self.task.as_ref().map(|(task, _)| task);
         let task = task.or(self.last_tasks.as_ref()?.last()).filter(|_| !self.has_stopped)?;
         Some(format!("{task:?} of key {:?} has no result", self.key))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Bytes>, ctx: &mut ClientContext<'_>) {
+        if self.awaits_boundary {
+            self.note_boundary(ctx);
+        }
         let checked = match outcome {
             SlotOutcome::Open => return,
             SlotOutcome::Free(_) if self.has_stopped || self.attempt(ctx).is_some() => return,
