@@ -86,6 +86,10 @@ pub(super) async fn restore(
         }
         if !exists {
             let min_in_sync = regions::min_in_sync(saved, &spec);
+            if min_in_sync == Some(1) {
+                let name = &saved.name;
+                transfer.note(format!("{name}: with min-in-sync 1, a write may be on one disk"));
+            }
             let spec = with_saved_goal(transfer, saved, spec, &policy);
             client.create_with_copies_of(&saved.name, &spec, min_in_sync, &policy).await?;
         }
@@ -288,7 +292,9 @@ fn with_saved_goal(
     let Some(first) = spec.replicas.filter(|first| *first < goal) else { return spec };
     let grows = policy.is_empty() && catalog.format().has(Feature::ReplicaGoals);
     let then = if grows { "it grows when nodes join" } else { "add nodes and replicas" };
-    transfer.note(format!("{}: restored with {first} of {goal} replicas; {then}", saved.name));
+    // With a goal, Raft takes two nodes too.
+    let count = if grows && catalog.nodes().count() == 2 { 2 } else { first };
+    transfer.note(format!("{}: restored with {count} of {goal} replicas; {then}", saved.name));
     KeyspaceSpec { replicas: Some(if grows { goal } else { first }), ..spec }
 }
 

@@ -34,10 +34,10 @@ fn overwrite(saved: &mut SavedKeyspace, settings: Settings) {
     if let Some(protocol) = protocol {
         protocol.name().clone_into(&mut saved.protocol);
     }
-    // A raft keyspace has no minimum to pass on. With fewer replicas, the saved one must still let
-    // a replica fail.
+    // A raft keyspace has no minimum to pass on. With fewer replicas, the saved one should still
+    // let a replica fail, but never at the price of writes on one disk.
     if let Some(fewer) = replicas.filter(|it| *it < saved.replicas) {
-        saved.min_in_sync = saved.min_in_sync.min(Some(fewer.saturating_sub(1).max(1)));
+        saved.min_in_sync = saved.min_in_sync.min(Some(fewer.saturating_sub(1).max(2)));
     }
     saved.replicas = replicas.unwrap_or(saved.replicas);
     saved.min_in_sync = min_in_sync.or(saved.min_in_sync);

@@ -22,7 +22,8 @@ pub enum ReplicaGoal {
     Exactly(usize),
     /// The keyspace was created with this number.
     AtLeast(usize),
-    /// `system` or `default`, which began with this number and grows to [`BUILT_IN_REPLICAS`].
+    /// `system` or `default`, which began with this number and grows with the cluster to
+    /// [`BUILT_IN_REPLICAS`].
     BuiltIn(usize),
 }
 
@@ -64,12 +65,12 @@ impl Catalog {
     /// The votes that the shards of a keyspace should have in this cluster.
     #[must_use]
     pub fn replicas_wanted(&self, keyspace: KeyspaceId) -> Option<usize> {
-        let has_grown = self.nodes().nth(BUILT_IN_REPLICAS - 1).is_some();
         Some(match self.replica_goal(keyspace)? {
-            ReplicaGoal::BuiltIn(_) if has_grown => BUILT_IN_REPLICAS,
-            ReplicaGoal::Exactly(count)
-            | ReplicaGoal::AtLeast(count)
-            | ReplicaGoal::BuiltIn(count) => count,
+            ReplicaGoal::BuiltIn(first) => match self.nodes().take(BUILT_IN_REPLICAS).count() {
+                BUILT_IN_REPLICAS => BUILT_IN_REPLICAS,
+                nodes => first.max(nodes),
+            },
+            ReplicaGoal::Exactly(count) | ReplicaGoal::AtLeast(count) => count,
         })
     }
 }

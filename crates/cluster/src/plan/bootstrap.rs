@@ -108,14 +108,14 @@ fn check(nodes: &[BootstrapNode]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `default` has an odd number of replicas and, if possible, another leader than shard 1.
+/// `default` has a replica on each of up to three nodes and, if possible, another leader than shard 1.
 fn default_descriptor(system: &Descriptor) -> Descriptor {
     let mut loads: BTreeMap<NodeId, Load> =
         system.members.iter().map(|m| (m.node, Load { replicas: 1, leaders: 0 })).collect();
     if let Some(load) = loads.get_mut(&system.members[0].node) {
         load.leaders = 1;
     }
-    let replicas = if loads.len() >= REPLICAS { REPLICAS } else { 1 };
+    let replicas = loads.len().min(REPLICAS);
     let nodes = placement::place(1, replicas, Catalog::new().balance(), &mut loads).remove(0);
     let shard = ShardId(ShardId::SYSTEM.0 + 1);
     let member =

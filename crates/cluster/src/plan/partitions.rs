@@ -151,8 +151,13 @@ fn spec(catalog: &Catalog, parent: &KeyspaceRecord, record: &Partitions) -> Keys
         // Its shards may have got more members since it was created.
         let members = catalog.shards_in(parent.id, b"", None).next().map(|it| &it.members);
         let voters = members.into_iter().flatten().filter(|it| it.role.votes()).count();
-        let voters = voters.min(placement::loads(catalog).len()) as u32;
-        replicas = replicas.max(voters.saturating_sub(1) | 1);
+        let odd = match (voters, placement::loads(catalog).len()) {
+            // They start with two replicas as well, and grow with the cluster.
+            (2.., 2) if catalog.format().has(Feature::ReplicaGoals) => 3,
+            (voters, nodes) => voters.min(nodes).saturating_sub(1) as u32 | 1,
+        };
+        // The record of `default` has an even number if two nodes have founded the cluster.
+        replicas = odd.max(replicas.saturating_sub(1) | 1);
     }
     KeyspaceSpec {
         protocol: parent.protocol,

@@ -41,7 +41,7 @@ pub struct KeyspaceSpec {
     /// The replication protocol.
     pub protocol: Protocol,
     /// Copies of each shard, with raft an odd number; `None`: 3. With `None` and fewer than three
-    /// nodes the keyspace starts with 1, or 2 with primary-backup, and grows when nodes join.
+    /// nodes the keyspace starts with one on each node, and grows when nodes join.
     pub replicas: Option<u32>,
     /// How many shards, 1 to 4,096; `None`: one more than there are split keys, and 16 where keys
     /// are divided by hash.
@@ -117,9 +117,10 @@ impl KeyspaceSpec {
         let goal = self.replicas_on(if may_wait { usize::MAX } else { nodes })?;
         let first = goal.min(nodes as u32).max(1);
         let first = match self.protocol {
+            // Two replicas tolerate no more failures than one, but have each write on two disks.
+            Protocol::Raft if first == 2 => return Ok((first, goal)),
             Protocol::Raft => first - u32::from(first.is_multiple_of(2)),
             Protocol::PrimaryBackup => first.max(2),
-            Protocol::Leaderless if first == 2 && self.replicas.is_none() => 1,
             Protocol::Leaderless => first,
         };
         check_replicas(self.protocol, first, nodes).map_err(|why| self.refuse(why))?;

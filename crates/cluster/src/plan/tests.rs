@@ -28,7 +28,7 @@ fn a_cluster_begins_with_two_keyspaces() {
     assert_ne!(default.members[0].node, system.members[0].node);
     let again = bootstrap(78, &nodes(3)).unwrap();
     assert!(!carry_out(&mut catalog, &again, &mut present), "only once");
-    assert_eq!(cluster(2).0.shard_of(KeyspaceId::DEFAULT, b"").unwrap().members.len(), 1);
+    assert_eq!(cluster(2).0.shard_of(KeyspaceId::DEFAULT, b"").unwrap().members.len(), 2);
 }
 
 #[test]

@@ -258,8 +258,10 @@ impl Round<'_> {
 
     fn new_replica(&self, shard: &Descriptor, wanted: usize) -> Option<NodeId> {
         // A majority of two is less available than one of one, so the third must be possible too.
+        // But a cluster of two nodes must not leave its writes on one disk.
         let is_by_majority = shard.protocol != Protocol::PrimaryBackup;
-        let needed = if votes(shard) == 1 && is_by_majority && wanted > 2 { 2 } else { 1 };
+        let awaits_third = wanted > 2 && self.view.nodes.len() > 2;
+        let needed = if votes(shard) == 1 && is_by_majority && awaits_third { 2 } else { 1 };
         let targets = self.view.targets(shard, None).filter(|to| self.is_steady(*to));
         let targets: Vec<NodeId> = targets.take(needed).collect();
         targets.first().copied().filter(|_| targets.len() == needed)

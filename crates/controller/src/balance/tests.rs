@@ -287,9 +287,11 @@ fn joined_node_gets_its_share() {
 #[test]
 fn single_node_grows_to_three_replicas() {
     let mut model = Model::new(1);
+    let spec = plan::KeyspaceSpec::new("orders");
+    model.apply(|c| plan::create_keyspace(c, &spec).map(|it| Some(it.txn)));
     model.join(2);
     model.settle();
-    assert_eq!(model.held_by(2), 0);
+    assert!(model.shards().iter().all(|d| votes(d) == 2), "writes are on two disks");
     model.join(3);
     model.settle();
     assert!(model.shards().iter().all(|d| votes(d) == 3));

@@ -417,10 +417,8 @@ impl<'a> View<'a> {
             None => votes(shard),
             Some(ReplicaGoal::Exactly(count) | ReplicaGoal::AtLeast(count)) => count,
             Some(ReplicaGoal::BuiltIn(first)) => {
-                match self.nodes.values().filter(|it| it.is_automatic()).count() {
-                    BUILT_IN_REPLICAS.. => BUILT_IN_REPLICAS,
-                    _ => first.min(BUILT_IN_REPLICAS),
-                }
+                let nodes = self.nodes.values().filter(|it| it.is_automatic()).count();
+                first.max(nodes).min(BUILT_IN_REPLICAS)
             }
         }
     }

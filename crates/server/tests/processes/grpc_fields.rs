@@ -292,7 +292,7 @@ async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
 
     let mut members = cluster_client::ClusterClient::new(channel(&cluster));
     let list = |linearizable| Request::new(etcd::MemberListRequest { linearizable });
-    assert_eq!(members.member_list(list(true)).await.unwrap().into_inner().members.len(), 1);
+    assert_eq!(members.member_list(list(true)).await.unwrap().into_inner().members.len(), 2);
     cluster.kill_node(2);
     members.member_list(list(false)).await.unwrap();
     let mut without_majority = list(true);

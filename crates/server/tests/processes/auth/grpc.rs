@@ -277,6 +277,8 @@ async fn node_that_missed_enabling_users_forwards_no_anonymous_write() {
 async fn restarted_node_serves_other_nodes_while_the_catalog_has_no_leader() {
     let mut cluster = Cluster::start(2, &[]).await;
     // Node 2 has the only replica of the keyspace.
+    expect(&cluster, "cluster balance off", 0, "").await;
+    expect(&cluster, "cluster remove 1 --shard=2", 0, "").await;
     expect(&cluster, "put a 1", 0, "ok").await;
     cluster.kill_node(1);
     cluster.send(2, crate::harness::Signal::Terminate);

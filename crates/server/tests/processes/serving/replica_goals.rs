@@ -54,6 +54,26 @@ async fn replicas_are_added_and_removed_with_each_protocol() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_nodes_have_two_copies_of_everything_from_the_start() {
+    let cluster = Cluster::start(2, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    for line in [
+        "cluster balance off",
+        "keyspace create orders",
+        "keyspace create carts --protocol=leaderless --shards=1",
+        "stream create jobs --partitions=2",
+        "backup create saved --keyspace=orders",
+        "keyspace drop orders --yes",
+    ] {
+        expect(&cluster, line, 0, "").await;
+    }
+    expect(&cluster, "backup restore saved --keyspace=orders", 0, "with 2 of 3 replicas").await;
+    for shard in client.newest_catalog().await.unwrap().descriptors().filter(|it| !it.dropped) {
+        assert_eq!(shard.members.len(), 2, "{shard:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_grow_with_the_cluster_and_keep_their_goal_in_a_restore() {
     let mut cluster = Cluster::start(1, &["--lanes=1"]).await;
     let client = cluster.client(LONG).await;
