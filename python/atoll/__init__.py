@@ -38,6 +38,7 @@ from .blocking import (
 from .errors import (
     AlreadyExists,
     Compacted,
+    ConcurrentValues,
     Conflict,
     Error,
     InvalidArgument,
@@ -68,6 +69,8 @@ from .values import (
     StreamControls,
     StreamInfo,
     SubjectMessage,
+    Versions,
+    Written,
 )
 
 __all__ = [
@@ -76,6 +79,7 @@ __all__ = [
     "CacheStats",
     "Client",
     "Compacted",
+    "ConcurrentValues",
     "Conflict",
     "ConsumerControl",
     "ConsumerInfo",
@@ -122,8 +126,10 @@ __all__ = [
     "Timeout",
     "Transaction",
     "Unavailable",
+    "Versions",
     "Watch",
     "WorkOptions",
+    "Written",
     "Worker",
     "aio",
     "connect",

@@ -57,6 +57,10 @@ class OutOfBounds(PreconditionFailed):
     """An increment would have passed its `min` or `max`."""
 
 
+class ConcurrentValues(PreconditionFailed):
+    """A get or scan has found a leaderless key with differing values. `versions` reads them all."""
+
+
 class Compacted(Error):
     """The history that a watch or snapshot needs was removed."""
 

@@ -31,6 +31,22 @@ class Event(NamedTuple):
     revision: int
 
 
+class Versions(NamedTuple):
+    """The concurrent values of a leaderless key, the latest first. `context` identifies them for `put_after`."""
+
+    values: list[bytes]
+    context: str
+    has_quorum: bool
+
+
+class Written(NamedTuple):
+    """A leaderless write is on at least `copies` of its `replicas`. `has_quorum` says that a majority took part."""
+
+    copies: int
+    replicas: int
+    has_quorum: bool
+
+
 class Message(NamedTuple):
     """A message of a stream. `time` is when it was appended, in seconds since 1970."""
 

@@ -68,6 +68,7 @@ impl Client {
 
     fn keyspace(&self, name: &str, copies: Option<&str>) -> PyResult<Keyspace> {
         let choices = [
+            ("auto", Some(Copies::Auto)),
             ("one", Some(Copies::One)),
             ("quorum", Some(Copies::Quorum)),
             ("all", Some(Copies::All)),

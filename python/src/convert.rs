@@ -111,8 +111,13 @@ pub(crate) fn exception(py: Python<'_>, failure: Failure) -> PyErr {
         Retry::After(pause) => ("after", Some(pause.as_secs_f64())),
         Retry::Never => ("never", None),
     };
-    let create =
-        if atoll_client::Increment::is_out_of_bounds(&failure) { "OutOfBounds" } else { "_create" };
+    let create = if atoll_client::Increment::is_out_of_bounds(&failure) {
+        "OutOfBounds"
+    } else if atoll_client::Versions::is_conflict(&failure) {
+        "ConcurrentValues"
+    } else {
+        "_create"
+    };
     let arguments = (failure.message, failure.code.name(), happened, retry, after);
     let error = py.import("atoll.errors").and_then(|it| it.call_method1(create, arguments));
     error.map_or_else(|error| error, PyErr::from_value)

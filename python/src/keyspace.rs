@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Bytes, Cached, Code, Failure, Increment, KeyValue, LeaseId, Previous, PutOp, WatchPosition,
+    Written,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -40,6 +41,10 @@ pub(crate) struct ScanOptions {
 /// The fields of `atoll.Entry`.
 pub(crate) fn entry(kv: KeyValue) -> (Bytes, Bytes, u64, u64, u64) {
     (kv.key, kv.value, kv.mod_revision.0, kv.create_revision.0, kv.version)
+}
+
+fn written(it: Written) -> (u32, u32, bool) {
+    (it.copies, it.replicas, it.has_quorum)
 }
 
 /// The arguments of a put: the write, and its time to live.
@@ -161,8 +166,29 @@ impl Keyspace {
         })
     }
 
+    fn versions(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let found = it.versions(key).await?;
+            Ok((found.values, found.context.to_string(), found.has_quorum))
+        })
+    }
+
+    fn put_copies(&self, key: Data, value: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.put_copies(key, value).await.map(written) })
+    }
+
+    fn put_after(&self, context: String, key: Data, value: Data) -> PyResult<Call> {
+        self.0.call(
+            |it| async move { it.put_after(&context.parse()?, key, value).await.map(written) },
+        )
+    }
+
+    fn delete_after(&self, context: String, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete_after(&context.parse()?, key).await.map(written) })
+    }
+
     fn add(&self, key: Data, amount: i64) -> PyResult<Call> {
-        self.0.call(|it| async move { it.add(key, amount).await.map(drop) })
+        self.0.call(|it| async move { it.add(key, amount).await.map(written) })
     }
 
     fn counter(&self, key: Data) -> PyResult<Call> {
@@ -170,7 +196,7 @@ impl Keyspace {
     }
 
     fn insert(&self, key: Data, element: Data) -> PyResult<Call> {
-        self.0.call(|it| async move { it.insert(key, element).await.map(drop) })
+        self.0.call(|it| async move { it.insert(key, element).await.map(written) })
     }
 
     fn remove(&self, key: Data, element: Data) -> PyResult<Call> {

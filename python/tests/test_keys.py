@@ -24,7 +24,7 @@ def test_bad_arguments_name_the_cause(db, keys):
     for ttl in (-1, float("nan"), float("inf")):
         with pytest.raises(ValueError, match="0 seconds to 100 years"):
             keys.put("key", "value", ttl=ttl)
-    with pytest.raises(ValueError, match="expected one, quorum, all"):
+    with pytest.raises(ValueError, match="expected auto, one, quorum, all"):
         db.keyspace("default", copies="most")
     with pytest.raises(ValueError, match="give a prefix"):
         keys.delete_range()

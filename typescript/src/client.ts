@@ -4,13 +4,14 @@ import { AtollError, hasCode } from "./errors.js";
 import type { Job } from "./job.js";
 import { Keyspace } from "./keyspace.js";
 import { Admin } from "./methods.js";
-import { CALL, checkOptions } from "./options.js";
+import { CALL, checkOptions, checkStrictly } from "./options.js";
 import { Runner, type WorkOnQueuesOptions } from "./runner.js";
 import { type ConnectOptions, settingsOf } from "./settings.js";
 import type { Stream } from "./stream.js";
 import { SubjectSession } from "./subject-session.js";
 import { type SendOptions, SubjectMessage, type SubscribeOptions, Subscription } from "./subjects.js";
 import { runTransaction, type Transaction } from "./transaction.js";
+import type { Copies } from "./versions.js";
 
 export interface KeyspaceOptions extends CallOptions {
   /** By default "raft". */
@@ -52,9 +53,13 @@ export class Client implements AsyncDisposable {
     this.#connection = connection;
   }
 
-  /** Returns a handle, without checking that the keyspace exists. */
-  keyspace(name = "default"): Keyspace {
-    return new Keyspace(this.#connection, name, []);
+  /**
+   * Returns a handle, without checking that the keyspace exists. `copies` is how many replicas of a
+   * leaderless one must respond, by default "auto".
+   */
+  keyspace(name = "default", options: { copies?: Copies } = {}): Keyspace {
+    checkStrictly(options, ["copies"]);
+    return new Keyspace(this.#connection, name, [], options.copies);
   }
 
   /** Fails with `AlreadyExistsError` if the name is in use. */

@@ -36,5 +36,6 @@ export type { ReadOptions, Reader, Stream, StreamInfo, StreamOptions } from "./s
 export type { SendOptions, SubjectMessage, SubscribeOptions, Subscription } from "./subjects.js";
 export type { Duration, Time } from "./time.js";
 export type { Transaction } from "./transaction.js";
+export type { Copies, Versions, Written } from "./versions.js";
 export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
 export type { ConsumeOptions, Worker } from "./worker.js";

@@ -11,8 +11,8 @@ import {
   spanToDelete,
 } from "./arguments.js";
 import type { CallOptions, Command, Connection, RepeatOptions } from "./connection.js";
-import { hasCode } from "./errors.js";
-import type { Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
+import { AtollError, hasCode } from "./errors.js";
+import type { Guard, KeyValue, LeaderlessWrite, RangeRequest } from "./generated/atoll/v1/atoll.js";
 import { type Increment, kindOf, sendIncrements } from "./increments.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
 import { type KeyCall, type KeyResult, sendLeaderless } from "./leaderless.js";
@@ -23,6 +23,7 @@ import { CALL, checkOptions } from "./options.js";
 import { readInOrder } from "./ordered-read.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import { Stream } from "./stream.js";
+import { type Copies, replacing, Replicas, type Versions, type Written } from "./versions.js";
 import { yieldIfDue } from "./waiting.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
@@ -43,9 +44,17 @@ export class Keyspace {
   /** @internal */
   readonly guards: Guard[];
   readonly #connection: Connection;
+  /** If the caller has chosen them, all calls on keys go through `#replicas`. */
+  readonly #copies: Copies | undefined;
+  readonly #replicas: Replicas;
+  /** Only calls with the same copies are sent together. */
+  readonly #kinds: { get: string; write: string };
 
   /** @internal */
-  constructor(connection: Connection, name: string, guards: Guard[]) {
+  constructor(connection: Connection, name: string, guards: Guard[], copies?: Copies) {
+    this.#copies = copies;
+    this.#replicas = new Replicas(connection, name, copies ?? "auto");
+    this.#kinds = { get: `get${copies ?? ""}`, write: `write${copies ?? ""}` };
     this.name = name;
     this.#connection = connection;
     this.guards = guards;
@@ -53,7 +62,7 @@ export class Keyspace {
 
   /** Returns a handle whose writes are refused once the lock is lost or released, wherever their keys lie. */
   guardedBy(held: HeldLock): Keyspace {
-    return new Keyspace(this.#connection, this.name, [...this.guards, guardOf(held)]);
+    return new Keyspace(this.#connection, this.name, [...this.guards, guardOf(held)], this.#copies);
   }
 
   /** Returns the value, or undefined if the key does not exist. `toString()` makes it text. */
@@ -71,7 +80,8 @@ export class Keyspace {
       return all.length === 1 ? [read] : all.map(() => read.then(copy));
     };
     const item: KeyCall = { type: "get", key: wanted };
-    const turn = { key: nameOf(this.name, wanted), item, bytes: wanted.length, isRead: true, kind: "get", send };
+    const kind = this.#kinds.get;
+    const turn = { key: nameOf(this.name, wanted), item, bytes: wanted.length, isRead: true, kind, send };
     const { kv } = await this.#connection.inOrder(turn, options);
     return kv && entryOf(kv);
   }
@@ -120,13 +130,35 @@ export class Keyspace {
   /** Reads the keys in order. In a strict keyspace, they all show the moment at which the iteration begins. */
   async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     checkOptions(options, ["limit", "descending", "maxAgeMs", ...CALL]);
-    for await (const page of pagesOf(this.#connection, this.name, spanOf(range), options)) {
+    const readPage = this.#copies && ((request: Fields<RangeRequest>) => this.#replicas.range(request, options));
+    for await (const page of pagesOf(this.#connection, this.name, spanOf(range), options, readPage)) {
       for (const kv of page.kvs) {
         await yieldIfDue();
         options.signal?.throwIfAborted();
         yield entryOf(kv);
       }
     }
+  }
+
+  /** Returns all concurrent values of a key in a leaderless keyspace. */
+  async versions(key: Data, options?: CallOptions): Promise<Versions> {
+    const wanted = bytes(key);
+    return this.#aloneInOrder(wanted, wanted.length, (limits) => this.#replicas.versions(wanted, limits), options);
+  }
+
+  /** Sets a key of a leaderless keyspace as `put` does, and returns how many replicas took part. */
+  async putCopies(key: Data, value: Data, options?: CallOptions): Promise<Written> {
+    return this.#writeVersion({ key: bytes(key), put: bytes(value) }, options);
+  }
+
+  /** Replaces only the values that `versions` has returned with this context. Others stay beside the new one. */
+  async putAfter(context: string, key: Data, value: Data, options?: CallOptions): Promise<Written> {
+    return this.#writeVersion({ ...replacing(context), key: bytes(key), put: bytes(value) }, options);
+  }
+
+  /** Deletes only the values that `versions` has returned with this context. */
+  async deleteAfter(context: string, key: Data, options?: CallOptions): Promise<Written> {
+    return this.#writeVersion({ ...replacing(context), key: bytes(key), delete: {} }, options);
   }
 
   /** Watches a key or a range. The watch sees every change that is made after this call returns. */
@@ -164,13 +196,35 @@ export class Keyspace {
     const send = (all: KeyCall[], limits: TurnLimits) =>
       all.length === 1 ? [this.#send(item, limits)] : this.#sendLeaderless(all, limits);
     const isPlain = this.guards.length === 0 && !(item.type === "put" && item.request.lease);
+    const { get, write } = this.#kinds;
     const takes = (kind: string) =>
-      (kind === "write" || kind === "get") && this.#connection.isLeaderless.get(this.name) === true;
-    const turn = { key: nameOf(this.name, key), item, bytes: size, kind: isPlain ? "write" : undefined, takes, send };
+      (kind === write || kind === get) &&
+      (this.#copies !== undefined || this.#connection.isLeaderless.get(this.name) === true);
+    const turn = { key: nameOf(this.name, key), item, bytes: size, kind: isPlain ? write : undefined, takes, send };
     return this.#connection.inOrder(turn, options);
   }
 
+  #writeVersion(write: Fields<LeaderlessWrite> & { key: Buffer }, options: CallOptions | undefined): Promise<Written> {
+    if (this.guards.length > 0) throw lacking("guards");
+    const size = write.key.length + (write.put?.length ?? 0);
+    return this.#aloneInOrder(write.key, size, (limits) => this.#replicas.write(write, limits), options);
+  }
+
+  /** Makes a call that joins no batch, between the other calls on its key. */
+  #aloneInOrder<R>(key: Buffer, size: number, call: (limits: TurnLimits) => Promise<R>, options?: CallOptions) {
+    checkOptions(options);
+    const send = (_: unknown[], limits: TurnLimits) => [call(unfollowed(limits))];
+    return this.#connection.inOrder({ key: nameOf(this.name, key), item: undefined, bytes: size, send }, options);
+  }
+
+  async #sendWithCopies(call: KeyCall, limits: TurnLimits): Promise<KeyResult> {
+    if (call.type !== "get" && this.guards.length > 0) throw lacking("guards");
+    if (call.type === "put" && call.request.lease) throw lacking("leases");
+    return this.#replicas.send(call, unfollowed(limits));
+  }
+
   #send(call: KeyCall, limits: TurnLimits): Promise<KeyResult> {
+    if (this.#copies) return this.#sendWithCopies(call, limits);
     if (call.type === "get") return this.#read(call.key, limits);
     return call.type === "put"
       ? this.#write(Kv.put, call.request, limits)
@@ -179,6 +233,7 @@ export class Keyspace {
 
   /** Once a write has shown that the keyspace is still leaderless, the others don't try a command id. */
   #sendLeaderless(calls: KeyCall[], batchLimits: TurnLimits): Promise<KeyResult>[] {
+    if (this.#copies) return sendLeaderless(calls, batchLimits, (call, limits) => this.#sendWithCopies(call, limits));
     const connection = this.#connection;
     let isLeaderless = false;
     return sendLeaderless(calls, batchLimits, async (call, limits) => {
@@ -191,6 +246,7 @@ export class Keyspace {
   }
 
   #read(key: Buffer, limits: TurnLimits): Promise<KeyResult> {
+    if (this.#copies) return this.#sendWithCopies({ type: "get", key }, limits);
     // A leaderless keyspace has no revisions at which the read could be repeated.
     if (limits.place) limits.place.mayBeFollowed = this.#connection.isLeaderless.get(this.name) === false;
     return readInOrder(this.#connection, { keyspace: this.name, key }, limits);
@@ -218,6 +274,17 @@ export class Keyspace {
     isLeaderless.set(this.name, false);
     return response;
   }
+}
+
+/** The repeat of a leaderless call would see or undo the calls that have followed it. */
+function unfollowed(limits: TurnLimits): TurnLimits {
+  if (limits.place) limits.place.mayBeFollowed = false;
+  return limits;
+}
+
+function lacking(what: string): AtollError {
+  const message = `a call with copies or versions is for a leaderless keyspace, which has no ${what}`;
+  return AtollError.from({ code: "unsupported", message, cause: "leaderless" });
 }
 
 function entryOf({ key, value, modRevision, createRevision, version }: KeyValue): Entry {

@@ -46,7 +46,7 @@ export function sendLeaderless(calls: KeyCall[], limits: TurnLimits, sendOne: Se
   }
   // A user may be allowed to write the key, but not to read it.
   const firstGet = calls.find((it) => it.type === "get");
-  const mayRead = firstGet && send(firstGet);
+  const mayRead = firstGet && send(firstGet).catch(unlessConflict);
   mayRead?.catch(ignore);
 
   const awaited = [...responses.keys()];
@@ -92,6 +92,11 @@ function decisivePut(writes: KeyCall[], acceptedBytes: number): KeyCall | undefi
   const puts = writes.filter((it) => it.type === "put");
   const largest = Math.max(...puts.map(valueBytesOf));
   return puts.findLast((it) => largest <= acceptedBytes || valueBytesOf(it) === largest);
+}
+
+/** The read may come before the writes that resolve the key's concurrent values. It was permitted. */
+function unlessConflict(error: unknown): void {
+  if (!(error instanceof AtollError) || error.cause !== "concurrent_values") throw error;
 }
 
 function valueBytesOf(call: KeyCall): number {

@@ -15,6 +15,7 @@ const RECORD: Type = ["a plain object", isPlain];
 /** A name has the same type in all calls. Numbers, times and data are checked where they are converted. */
 const TYPES: Record<string, Type> = {
   byKey: FLAG,
+  copies: TEXT,
   cron: TEXT,
   descending: FLAG,
   endpoints: ["a string or an array of strings", (it) => typeof it === "string" || isTexts(it)],

@@ -1,7 +1,7 @@
 import { bytes, integer, milliseconds, rangeOf, type Span } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { Consistency, type KeyValue } from "./generated/atoll/v1/atoll.js";
-import { Kv } from "./methods.js";
+import { Consistency, type KeyValue, type RangeRequest, type RangeResponse } from "./generated/atoll/v1/atoll.js";
+import { type Fields, Kv } from "./methods.js";
 import type { Duration } from "./time.js";
 
 /** The timeout applies to each page. */
@@ -23,6 +23,7 @@ export async function* pagesOf(
   keyspace: string,
   span: Span,
   options: ScanOptions,
+  readPage: (request: Fields<RangeRequest>) => Promise<RangeResponse> = (it) => connection.read(Kv.range, it, options),
 ): AsyncGenerator<Page> {
   const { descending } = options;
   let limit = integer("limit", options.limit);
@@ -32,7 +33,7 @@ export async function* pagesOf(
   let rest = span;
   let snapshot: Buffer | undefined;
   while (limit !== 0n && (!rest.end || rest.start.compare(rest.end) < 0)) {
-    const page = await connection.read(Kv.range, { ...fields, ...rangeOf(rest), limit, snapshot }, options);
+    const page = await readPage({ ...fields, ...rangeOf(rest), limit, snapshot });
     const { kvs, revision, next } = page;
     snapshot = page.snapshot;
     if (limit !== undefined) limit -= BigInt(kvs.length);

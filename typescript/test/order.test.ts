@@ -161,6 +161,15 @@ test("steady calls on a leaderless key go together, and each has the result that
   assert.deepEqual(await Promise.all(outcomes), [0n, 0n, "2", "invalid_argument"]);
 });
 
+test("a waiting get of a leaderless key succeeds if the put before it resolves a conflict", async () => {
+  const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
+  for (const handle of [keys, direct.keyspace(keys.name, { copies: "quorum" })]) {
+    await handle.put("cart", "apple");
+    const calls = [handle.putAfter("", "cart", "pear"), handle.put("cart", "fig"), handle.get("cart")];
+    assert.equal(String((await Promise.all(calls))[2]), "fig");
+  }
+});
+
 test("a leaderless delete between puts removes the counter and the set of its key", async () => {
   const keys = await direct.createKeyspace(newName(), { protocol: "leaderless", shards: 1 });
   const atoll = (line: string) => run(ATOLL, [...line.split(" "), "--keyspace", keys.name, "--endpoints", node]);

@@ -167,6 +167,10 @@ refusals! {
     /// A leaderless keyspace lacks what the request needs.
     Leaderless { lack: &'a str } = Unsupported,
         "{lack}; use a keyspace created with --protocol raft or primary-backup" => "leaderless";
+    /// A plain read of a leaderless keyspace would have to pick one of a key's values.
+    ConcurrentValues { key: &'a str, keyspace: &'a str } = PreconditionFailed,
+        "key \"{key}\" has concurrent values: read all its versions and write one value, or run \
+         atoll keyspace conflicts {keyspace} last-writer-wins" => "concurrent_values";
 
     /// The stream does not exist.
     StreamNotFound { stream: &'a str } = NotFound, "stream {stream} not found"

@@ -48,10 +48,18 @@ impl VersionId {
 pub struct Version {
     /// Its id.
     pub id: VersionId,
-    /// Orders concurrent versions: plain reads return the largest. See `versions`.
+    /// Orders concurrent versions: if the last writer wins, it is the one with the largest stamp.
     pub stamp: u64,
     /// The value.
     pub value: Bytes,
+}
+
+impl Version {
+    /// Whether the versions of a key have different values. A put that was retried leaves equal ones.
+    #[must_use]
+    pub fn differ(versions: &[Self]) -> bool {
+        versions.array_windows().any(|[a, b]| a.value != b.value)
+    }
 }
 
 /// Selects one page of counters or of set elements.

@@ -144,6 +144,9 @@ pub struct SavedKeyspace {
     /// Its rate quota, if it has one. Older programs ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_rate: Option<u64>,
+    /// Whether the last writer wins among concurrent values. Older programs ignore it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_writer_wins: bool,
     /// Its ranges have only the keys that changed since the base.
     #[serde(default, rename = "incremental", skip_serializing_if = "is_default")]
     pub is_incremental: bool,

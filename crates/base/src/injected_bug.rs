@@ -207,6 +207,10 @@ bugs! {
     SyncSkipped,
     /// A quorum read returns before a majority has what it read.
     ReadNotHeld,
+    /// A leaderless request with the default copies waits for no other replica.
+    QuorumNotAwaited,
+    /// A leaderless request that has gone on without a quorum claims to have one.
+    QuorumAssumed,
     /// A leaderless replica serves a session that has seen more than it has.
     SessionIgnored,
     /// A leaderless snapshot removes versions that its sender never had.

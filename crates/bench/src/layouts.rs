@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use atoll_base::Rng;
-use atoll_client::{Batch, Keyspace, KeyspaceSpec};
+use atoll_client::{Batch, Copies, Keyspace, KeyspaceSpec};
 
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
@@ -48,8 +48,12 @@ pub(crate) async fn measure(binary: Option<&Path>, plan: &PlanArgs) -> Result<()
             let keys = first..plan.keys.min(first + 1000);
             keys.fold(client.keyspace(name).batch(), &mut put).commit().await?;
         }
+        let keyspace = match name {
+            "leaderless" => client.keyspace(name).copies(Copies::One).last_writer_wins(),
+            _ => client.keyspace(name),
+        };
         for (operation, clients) in [("put", 64), ("put", 1), ("get", 64), ("get", 1)] {
-            load(&client.keyspace(name), operation, clients).await?;
+            load(&keyspace, operation, clients).await?;
         }
     }
     for shards in [1, 8, 64] {

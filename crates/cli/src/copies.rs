@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::connect::{DataArgs, Intent};
 use super::exit::{Ended, Problem};
-use super::output::Format;
+use super::output::{Format, note};
 use super::text::TextArgs;
 
 /// The value of `--copies`.
@@ -35,7 +35,9 @@ impl FromStr for CopiesArg {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         match name {
             "local" => Ok(Self::Local),
-            name => name.parse().map(Self::Of).map_err(|_| "expected one, quorum, all or local"),
+            name => {
+                name.parse().map(Self::Of).map_err(|_| "expected auto, one, quorum, all or local")
+            }
         }
     }
 }
@@ -47,8 +49,8 @@ pub(crate) struct KvArgs {
     data: DataArgs,
     #[command(flatten)]
     pub(crate) text: TextArgs,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum, all, or local for a
-    /// majority of those in this region [default: one]
+    /// Replicas that must respond in a leaderless keyspace: auto for a majority, or fewer in a
+    /// partition; one; quorum; all; or local for a majority of those in this region [default: auto]
     #[arg(long)]
     copies: Option<CopiesArg>,
     /// Session file for a leaderless keyspace; commands that share it see each other's writes
@@ -70,7 +72,7 @@ impl KvArgs {
         let client = self.data.connect.client_for_reads().await?;
         let keyspace = self.apply(client.keyspace(&self.data.keyspace))?;
         let ended = command(&keyspace).await;
-        self.save(&keyspace)?;
+        self.finish(&keyspace)?;
         ended
     }
 
@@ -79,7 +81,8 @@ impl KvArgs {
         self.apply(self.data.keyspace_to(intent).await?)
     }
 
-    fn apply(&self, mut keyspace: Keyspace) -> Result<Keyspace, Problem> {
+    fn apply(&self, keyspace: Keyspace) -> Result<Keyspace, Problem> {
+        let mut keyspace = keyspace.tracking_quorum();
         if let Some(copies) = self.copies {
             keyspace = copies.apply(keyspace);
         }
@@ -93,8 +96,9 @@ impl KvArgs {
         Ok(keyspace.resume_session(token))
     }
 
-    /// Stores the session, if there is one.
-    pub(crate) fn save(&self, keyspace: &Keyspace) -> Result<(), Problem> {
+    /// Says if the command has lacked a quorum, and stores the session, if there is one.
+    pub(crate) fn finish(&self, keyspace: &Keyspace) -> Result<(), Problem> {
+        note_missed_quorum(keyspace);
         let Some(path) = &self.session else { return Ok(()) };
         let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
         std::fs::write(&temporary, keyspace.session_token().encode())
@@ -103,10 +107,18 @@ impl KvArgs {
     }
 }
 
+/// Says if a request of a handle that tracks this has gone on without a quorum.
+pub(crate) fn note_missed_quorum(keyspace: &Keyspace) {
+    if keyspace.has_missed_quorum() {
+        note!("no quorum was reachable, so the command has not seen the writes of all replicas");
+    }
+}
+
 /// Prints how many replicas have a write.
 pub(crate) fn print_written(written: Written, format: Format) -> Result<Ended, Problem> {
-    let Written { copies, replicas } = written;
+    let Written { copies, replicas, has_quorum } = written;
     let text = format!("ok, {copies} of {replicas} copies");
-    format.print_or_note(json!({ "copies": copies, "replicas": replicas }), text)?;
+    let object = json!({ "copies": copies, "replicas": replicas, "has_quorum": has_quorum });
+    format.print_or_note(object, text)?;
     Ok(Ended::Success)
 }

@@ -9,7 +9,7 @@ use atoll_client::{
     Bytes, Code, Consistency, Failure, Happened, Keys, Keyspace, LeaseId, Previous, Protocol,
     PutOp, ReadOptions, Revision, Scan, Written,
 };
-use atoll_cluster::{LeaderlessOp, LeaderlessResult};
+use atoll_cluster::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
@@ -74,7 +74,7 @@ impl PutArgs {
                 Some(ttl) => put_copies_with_ttl(&keyspace, op, ttl).await?,
                 None => keyspace.put_copies(op.key, op.value).await?,
             };
-            self.kv.save(&keyspace)?;
+            self.kv.finish(&keyspace)?;
             return print_written(written, self.kv.format());
         }
         let put = match self.ttl {
@@ -115,8 +115,11 @@ async fn put_copies_with_ttl(
 ) -> Result<Written, Problem> {
     let expiry = Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let put = LeaderlessOp::ExpiringWrite(vec![Write::put(op.key, op.value)], expiry);
-    match keyspace.execute(put).await?.result {
-        LeaderlessResult::Written { copies, replicas, .. } => Ok(Written { copies, replicas }),
+    let LeaderlessResponse { result, has_quorum, .. } = keyspace.execute(put).await?;
+    match result {
+        LeaderlessResult::Written { copies, replicas, .. } => {
+            Ok(Written { copies, replicas, has_quorum })
+        }
         other => Err(Problem::Local(format!("unexpected result of a put: {other:?}"))),
     }
 }
@@ -172,7 +175,7 @@ pub struct GetArgs {
     /// Print the value as raw bytes; the default when output is not a terminal
     #[arg(long)]
     raw: bool,
-    /// Print all concurrent values of a key in a leaderless keyspace, the winning one first
+    /// Print all concurrent values of a key in a leaderless keyspace, the latest first
     #[arg(long, conflicts_with_all = ["raw", "stale", "max_age", "at", "as_of"])]
     versions: bool,
     /// Print the seconds until the key expires, or "none", instead of the value
@@ -201,7 +204,7 @@ impl GetArgs {
             true => keyspace.get_with_expiry(key, options).await?,
             false => (keyspace.get_with(key, options).await?, None),
         };
-        self.kv.save(&keyspace)?;
+        self.kv.finish(&keyspace)?;
         let Some(kv) = read.kv else {
             note!("not found");
             return Ok(Ended::NotFound);
@@ -238,7 +241,7 @@ impl GetArgs {
         let encoding = self.kv.text.encoding();
         let keyspace = self.kv.keyspace(Intent::Read).await?;
         let found = keyspace.versions(key).await?;
-        self.kv.save(&keyspace)?;
+        self.kv.finish(&keyspace)?;
         if found.values.is_empty() {
             note!("not found");
             return Ok(Ended::NotFound);
@@ -338,7 +341,7 @@ impl DeleteArgs {
             confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
         }
         let deleted = delete_all(&keyspace, keys).await?;
-        self.kv.save(&keyspace)?;
+        self.kv.finish(&keyspace)?;
         let text = format!("{deleted} deleted");
         self.kv.format().print_or_note(json!({ "deleted": deleted }), text)?;
         match (deleted, &self.key) {

@@ -9,7 +9,7 @@ use atoll_client::{
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::{SHARDS_MAX, can_split};
 use atoll_controller::balance::SPREAD_KEYS_MIN;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::auth::keyspace::{note_roles, revoke_all};
@@ -56,6 +56,16 @@ enum KeyspaceCommand {
     ///
     /// The flags replace all limits. The oldest history goes as soon as one limit is exceeded.
     History(HistoryArgs),
+    /// Choose what gets and scans of a leaderless keyspace do if a key has concurrent values
+    Conflicts {
+        #[command(flatten)]
+        connect: ConnectArgs,
+        /// Keyspace name
+        name: String,
+        /// What a plain read of differing values does
+        #[arg(value_enum)]
+        rule: ConflictRule,
+    },
     /// Show the live data, history and streams of keyspaces, and the largest prefixes of one
     Usage(UsageArgs),
     /// Show or change the limits on a keyspace's bytes and requests per second
@@ -107,6 +117,14 @@ enum KeyspaceCommand {
     },
     /// Recover a primary-backup shard from a stale replica after losing all in-sync replicas
     Recover(RecoverArgs),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ConflictRule {
+    /// It fails until a write resolves them (the default)
+    Refuse,
+    /// It returns the latest value, and the next put erases the others unseen
+    LastWriterWins,
 }
 
 #[derive(Args)]
@@ -190,6 +208,11 @@ impl KeyspaceArgs {
                 let client = args.connect.client().await?;
                 args.run(&client).await?;
                 print(&client.describe_keyspace(&args.name).await?, &client, args.connect.output)?;
+            }
+            KeyspaceCommand::Conflicts { connect, name, rule } => {
+                let client = connect.client().await?;
+                client.set_last_writer_wins(&name, rule == ConflictRule::LastWriterWins).await?;
+                print(&client.describe_keyspace(&name).await?, &client, connect.output)?;
             }
             KeyspaceCommand::Describe { connect, name } => {
                 let client = connect.client_for_reads().await?;
@@ -354,6 +377,9 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
     print_line(format!(
         "keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}{goal}"
     ))?;
+    if k.last_writer_wins() {
+        print_line("conflicts: last-writer-wins")?;
+    }
     if let Some(quota) = quota_of(info, &catalog) {
         print_line(format!("quota: {}", quota_text(quota)))?;
     }
@@ -416,6 +442,10 @@ fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {
     let mut object = json!({
         "name": k.name, "id": id, "protocol": protocol, "replicas": k.replicas, "shards": shards
     });
+    if k.protocol.is_hashed() {
+        object["conflicts"] =
+            json!(if k.last_writer_wins() { "last-writer-wins" } else { "refuse" });
+    }
     let regions = placement_json(&Placement::of(&client.catalog(), k.id));
     if !regions.is_null() {
         object["regions"] = regions;

@@ -11,11 +11,26 @@ use atoll_api::{
 use atoll_base::Revision;
 use bytes::Bytes;
 
-use crate::leaderless::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};
+use crate::leaderless::{Copies, LeaderlessOp, LeaderlessResponse, LeaderlessResult};
 use crate::request::{Consistency, RequestBody, ResponseBody};
 
 /// The staleness that plain reads report.
 const AGE_UNKNOWN: Duration = Duration::MAX;
+
+impl Copies {
+    /// The copies of a request whose caller has chosen none. A stale read needs no other replica.
+    #[must_use]
+    pub fn default_for(body: &RequestBody) -> Self {
+        match body {
+            RequestBody::Get { consistency: Consistency::Stale { .. }, .. }
+            | RequestBody::Range { consistency: Consistency::Stale { .. }, .. }
+            | RequestBody::ExpiringRange { consistency: Consistency::Stale { .. }, .. } => {
+                Self::One
+            }
+            _ => Self::Auto,
+        }
+    }
+}
 
 impl LeaderlessOp {
     /// Translates a request for a leaderless shard.
@@ -161,7 +176,7 @@ impl LeaderlessResponse {
             (LeaderlessResult::ExpiringRange(page, expiries), AnswerForm::Range) => {
                 ResponseBody::ExpiringRange { page, expiries, staleness: AGE_UNKNOWN }
             }
-            (result, _) => ResponseBody::Leaderless(Self { result, seen: self.seen }),
+            (result, _) => ResponseBody::Leaderless(Self { result, ..self }),
         }
     }
 }

@@ -14,8 +14,11 @@ use bytes::Bytes;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Copies {
     /// The replica that receives it.
-    #[default]
     One,
+    /// A majority, as [`Self::Quorum`]. If the replica can't work with a majority, as in a partition,
+    /// all replicas that it can work with. The response says which it was.
+    #[default]
+    Auto,
     /// A majority. Such a read sees every such write that was acknowledged before it began.
     Quorum,
     /// All of them.
@@ -43,7 +46,7 @@ pub enum LeaderlessOp {
         /// The key.
         key: Bytes,
     },
-    /// One page of a range: of each key the version that plain reads return.
+    /// One page of a range: of each key the version with the largest stamp.
     Range(RangeQuery),
     /// One page of counters.
     Counters(ListQuery),
@@ -78,6 +81,11 @@ pub struct LeaderlessResponse {
     pub result: LeaderlessResult,
     /// The updates that were read, or the one that was written.
     pub seen: VersionVector,
+    /// Whether a majority of all replicas took part, so that the request has the guarantees of
+    /// [`Copies::Quorum`].
+    pub has_quorum: bool,
+    /// The first key of a page that also has another value than the one in the page.
+    pub conflict: Option<Bytes>,
 }
 
 /// The result of a [`LeaderlessOp`].
@@ -92,7 +100,7 @@ pub enum LeaderlessResult {
         /// All replicas of the shard.
         replicas: u32,
     },
-    /// The key's versions, the one that plain reads return first.
+    /// The key's versions, the one with the largest stamp first.
     Versions(Vec<Version>),
     /// One page of values.
     Range(RangePage),
@@ -107,12 +115,12 @@ pub enum LeaderlessResult {
 }
 
 impl Copies {
-    /// The required count for a shard with this many replicas.
+    /// The count that it waits for in a shard with this many replicas, while all of them work.
     #[must_use]
     pub fn of(self, replicas: usize) -> usize {
         match self {
             Self::One => 1,
-            Self::Quorum => replicas / 2 + 1,
+            Self::Auto | Self::Quorum => replicas / 2 + 1,
             Self::All => replicas,
         }
     }
@@ -122,6 +130,7 @@ impl Display for Copies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::One => "one",
+            Self::Auto => "auto",
             Self::Quorum => "quorum",
             Self::All => "all",
         })
@@ -132,8 +141,8 @@ impl FromStr for Copies {
     type Err = &'static str;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let mut all = [Self::One, Self::Quorum, Self::All].into_iter();
-        all.find(|copies| copies.to_string() == name).ok_or("expected one, quorum or all")
+        let mut all = [Self::One, Self::Auto, Self::Quorum, Self::All].into_iter();
+        all.find(|copies| copies.to_string() == name).ok_or("expected auto, one, quorum or all")
     }
 }
 

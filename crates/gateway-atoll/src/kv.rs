@@ -7,8 +7,8 @@ use atoll_api::{
 };
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Bytes, Keys, Keyspace, Previous, ReadOptions, Scan, SessionToken, TxnOutcome};
-use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::{Consistency, Copies};
 use atoll_gateway::access::Login;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
@@ -45,6 +45,44 @@ impl Services {
         }
         scan.check_revision().await.map_err(refused)?;
         Ok((scan, snapshot))
+    }
+
+    /// Reads one page of a range, or counts its keys.
+    async fn range_page(
+        &self,
+        keyspace: Keyspace,
+        wire: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
+        let pb::RangeRequest { count_only, count_total, descending: is_descending, .. } = wire;
+        let (mut scan, snapshot) = match count_only || wire.count_total {
+            true => self.whole_scan(&keyspace, &wire).await?,
+            false => scan_of(&keyspace, wire.clone()).await.map_err(refused)?,
+        };
+        if !wire.ends_at_limit {
+            // The limit may be the size of the caller's pages.
+            scan = scan.for_whole_range();
+        }
+        if count_only {
+            let count = scan.count().await.map_err(refused)?;
+            return Ok(pb::RangeResponse { count, ..Default::default() });
+        }
+        let pages = match wire.count_total {
+            true => counted_page(keyspace, &mut scan, wire).await,
+            false => next_pages(&mut scan, is_descending).await,
+        };
+        // The caller asks for the other rows again.
+        let mut page = pages.map_err(refused)?.into_iter().next().unwrap_or_default();
+        if page.next.is_some()
+            && let Some(snapshot) = snapshot.or_else(|| RangeSnapshot::of(&scan))
+        {
+            page.snapshot = Box::pin(snapshot.pass_on(&scan)).await;
+            // The snapshot of very many shards takes the room of some rows.
+            let total = page.count;
+            if split_page(&mut page).is_some() && count_total {
+                page.count = total;
+            }
+        }
+        Ok(page)
     }
 
     /// Returns the message of a request, and the keyspace that its field `name` selects.
@@ -307,36 +345,7 @@ impl kv_server::Kv for Services {
 
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        let pb::RangeRequest { count_only, count_total, descending: is_descending, .. } = wire;
-        let (mut scan, snapshot) = match count_only || wire.count_total {
-            true => self.whole_scan(&keyspace, &wire).await?,
-            false => scan_of(&keyspace, wire.clone()).await.map_err(refused)?,
-        };
-        if !wire.ends_at_limit {
-            // The limit may be the size of the caller's pages.
-            scan = scan.for_whole_range();
-        }
-        if count_only {
-            let count = scan.count().await.map_err(refused)?;
-            return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
-        }
-        let pages = match wire.count_total {
-            true => counted_page(keyspace, &mut scan, wire).await,
-            false => next_pages(&mut scan, is_descending).await,
-        };
-        // The caller asks for the other rows again.
-        let mut page = pages.map_err(refused)?.into_iter().next().unwrap_or_default();
-        if page.next.is_some()
-            && let Some(snapshot) = snapshot.or_else(|| RangeSnapshot::of(&scan))
-        {
-            page.snapshot = Box::pin(snapshot.pass_on(&scan)).await;
-            // The snapshot of very many shards takes the room of some rows.
-            let total = page.count;
-            if split_page(&mut page).is_some() && count_total {
-                page.count = total;
-            }
-        }
-        Ok(Response::new(page))
+        self.range_page(keyspace, wire).await.map(Response::new)
     }
 
     async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
@@ -408,14 +417,32 @@ impl kv_server::Kv for Services {
         if !wire.among.is_empty() {
             return Err(invalid("request refused: among is for sessions, use local"));
         }
+        let range = match &wire.read {
+            Some(pb::leaderless_request::Read::Range(range)) => {
+                let with_expiry = range.with_expiry || wire.with_expiry;
+                Some(pb::RangeRequest { with_expiry, ..range.clone() })
+            }
+            _ => None,
+        };
         let request = decode_leaderless(wire).map_err(refused)?;
         let keyspace = match (is_local, request.copies) {
             (false, copies) => keyspace.copies(copies),
-            (true, atoll_client::Copies::Quorum) => keyspace.local_copies(),
+            (true, Copies::Quorum) => keyspace.local_copies(),
             (true, _) => return Err(invalid("request refused: local needs copies QUORUM")),
         };
         let keyspace = keyspace.resume_session(token);
-        let response = encode_leaderless(keyspace.execute(request.op).await.map_err(refused)?);
+        let response = match range {
+            // A scan merges the shards, and checks for concurrent values.
+            Some(range) => {
+                let keyspace = keyspace.clone().tracking_quorum();
+                let page = Box::pin(self.range_page(keyspace.clone(), range)).await?;
+                let has_quorum =
+                    request.copies != Copies::One && !is_local && !keyspace.has_missed_quorum();
+                let body = Some(pb::leaderless_response::Body::Range(page));
+                pb::LeaderlessResponse { body, has_quorum, ..Default::default() }
+            }
+            None => encode_leaderless(keyspace.execute(request.op).await.map_err(refused)?),
+        };
         let token = keyspace.session_token().encode();
         Ok(Response::new(pb::LeaderlessResponse { token, ..response }))
     }

@@ -64,6 +64,7 @@ pub const ALL: &[&str] = &[
     "a leader without an active quorum stepped down",
     "a leader's descriptor was older than its configuration",
     "a leaderless replica retired",
+    "a leaderless request went on without a quorum",
     "a lease expired",
     "a lock's delay ended",
     "a log that nothing described was dropped",

@@ -105,11 +105,12 @@ class Client(Resource):
                 await run(native.close(has_crashed))
 
     def keyspace(
-        self, name: str = "default", *, copies: Literal["one", "quorum", "all", "local"] | None = None
+        self, name: str = "default", *, copies: Literal["auto", "one", "quorum", "all", "local"] | None = None
     ) -> Keyspace:
         """Returns a keyspace without a request.
 
-        `copies` is how many replicas of a leaderless one must respond; "local" is a majority of those in this region.
+        `copies` is how many replicas of a leaderless one must respond. The default, "auto", is a majority, or fewer
+        in a partition. "local" is a majority of those in this region.
         """
         return Keyspace(self._native.keyspace(name, copies), name)
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Set
 from typing import Any
 
 from .. import _native
-from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart
+from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart, Versions, Written
 from ._feed import Feed, Resource
 from ._locks import Election, HeldLock, Lease, Semaphore, native_lease, native_lock
 from ._run import Opening, opening, run
@@ -120,17 +120,33 @@ class Keyspace:
         """Receives all later changes of a range, or those after the `position` of an earlier watch of it."""
         return opening(self._native.watch((prefix, start, end), position_text(position)), lambda it: Watch(*it))
 
-    async def add(self, key: Data, amount: int = 1) -> None:
+    async def versions(self, key: Data) -> Versions:
+        """Returns all concurrent values of a key in a leaderless keyspace."""
+        return Versions(*await run(self._native.versions(key)))
+
+    async def put_copies(self, key: Data, value: Data) -> Written:
+        """Sets a key of a leaderless keyspace as `put` does, and returns how many replicas took part."""
+        return Written(*await run(self._native.put_copies(key, value)))
+
+    async def put_after(self, context: str, key: Data, value: Data) -> Written:
+        """Replaces only the values that `versions` has returned with this context. Others stay beside the new one."""
+        return Written(*await run(self._native.put_after(context, key, value)))
+
+    async def delete_after(self, context: str, key: Data) -> Written:
+        """Deletes only the values that `versions` has returned with this context."""
+        return Written(*await run(self._native.delete_after(context, key)))
+
+    async def add(self, key: Data, amount: int = 1) -> Written:
         """Adds to a counter of a leaderless keyspace. Concurrent additions all count."""
-        await run(self._native.add(key, amount))
+        return Written(*await run(self._native.add(key, amount)))
 
     async def counter(self, key: Data) -> int:
         """Returns a counter; 0 if it was never changed."""
         return await run(self._native.counter(key))
 
-    async def insert(self, key: Data, element: Data) -> None:
+    async def insert(self, key: Data, element: Data) -> Written:
         """Adds an element to a set of a leaderless keyspace."""
-        await run(self._native.insert(key, element))
+        return Written(*await run(self._native.insert(key, element)))
 
     async def remove(self, key: Data, element: Data) -> bool:
         """Removes an element from a set, and returns whether the replica had it."""

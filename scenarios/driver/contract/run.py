@@ -174,8 +174,10 @@ class Run:
 
     def _cli(self, line: str, keyspace: str) -> str:
         words = line.split()
-        at = 2 if words[0] == "stream" else 1
-        command = [self._binary, *words[:at], f"--keyspace={keyspace}", f"--timeout={STEP_SECONDS}s", *words[at:]]
+        at = 2 if words[0] in ("stream", "keyspace") else 1
+        # The commands on keyspaces take the name as an argument.
+        flags = [] if words[0] == "keyspace" else [f"--keyspace={keyspace}"]
+        command = [self._binary, *words[:at], *flags, f"--timeout={STEP_SECONDS}s", *words[at:]]
         return subprocess.check_output(command, env=environment_for(self._address), text=True).strip()
 
 

@@ -16,6 +16,13 @@ use crate::releases::LAST;
 
 const LIBRARIES: [&str; 3] = ["atoll_client", "atoll_job", "atoll_raft"];
 
+/// The released lines that have changed on purpose. `docs/versions.md` has the upgrade step of each.
+const BREAKS: [&str; 3] = [
+    "atoll_client::Copies: exactly One, Quorum, All",
+    "atoll_client::Versions: exactly pub values : Vec < Bytes >, pub context : Context",
+    "atoll_client::Written: exactly pub copies : u32, pub replicas : u32",
+];
+
 pub(super) fn check(released: &Modules, current: &Modules, found: &mut Vec<Finding>) {
     let api = |modules| {
         let mut lines = BTreeSet::new();
@@ -25,7 +32,7 @@ pub(super) fn check(released: &Modules, current: &Modules, found: &mut Vec<Findi
         lines
     };
     let (released, current) = (api(released), api(current));
-    for line in released.difference(&current) {
+    for line in released.difference(&current).filter(|line| !BREAKS.contains(&line.as_str())) {
         let text = format!("{LAST} has `{line}`, which is changed or gone");
         found.push(Finding::new("released API", "crates", 0, text));
     }

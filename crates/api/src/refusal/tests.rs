@@ -65,6 +65,12 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             Unsupported,
             "NAME; use a keyspace created with --protocol raft or primary-backup",
         ),
+        (
+            ConcurrentValues { key: name, keyspace: "carts" },
+            PreconditionFailed,
+            "key \"NAME\" has concurrent values: read all its versions and write one value, or run \
+             atoll keyspace conflicts carts last-writer-wins",
+        ),
     ]
     .into_iter()
     .chain(released_about_streams(name))
@@ -246,7 +252,8 @@ fn the_names_under_which_refusals_are_sent_stay() {
     let names: Vec<_> = released("").iter().map(|it| it.0.encode().remove(0)).collect();
     let sent = "KeyNotFound DuplicateKey OutOfBounds Overflow NotANumber IdReused \
         ExpiryNeedsUpgrade DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
-        LockElsewhere Leaderless StreamNotFound StreamFull StreamBlocked MessageLost \
+        LockElsewhere Leaderless ConcurrentValues \
+        StreamNotFound StreamFull StreamBlocked MessageLost \
         StreamHasPartitions ConsumerNotFound TooManyConsumers OtherStreamExpected \
         UserNameEmpty UserExists \
         UserNotFound RoleNameEmpty RoleExists RoleNotFound RoleNotGranted PermissionNotGranted \

@@ -60,7 +60,8 @@ pub struct BenchArgs {
     /// Write all keys first; required once before read workloads
     #[arg(long)]
     fill: bool,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum, all or local [default: one]
+    /// Replicas that must respond in a leaderless keyspace: auto, one, quorum, all or local
+    /// [default: auto]
     #[arg(long)]
     copies: Option<CopiesArg>,
     /// Get and put through a warmed cache in this process, with a maximum age of 1 s
@@ -95,7 +96,8 @@ impl BenchArgs {
             ..Options::default()
         };
         let client = self.data.connect.client_with(options).await?;
-        let mut keyspace = stay_in(&client.keyspace(&self.data.keyspace)).await?;
+        // Concurrent puts of one key leave several values in a leaderless keyspace.
+        let mut keyspace = stay_in(&client.keyspace(&self.data.keyspace)).await?.last_writer_wins();
         if let Some(copies) = self.copies {
             keyspace = copies.apply(keyspace);
         }

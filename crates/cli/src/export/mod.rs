@@ -16,7 +16,7 @@ use indicatif::ProgressBar;
 use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
 use super::connect::{DataArgs, stay_in};
-use super::copies::CopiesArg;
+use super::copies::{CopiesArg, note_missed_quorum};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::expiry;
@@ -51,7 +51,7 @@ pub struct ExportArgs {
     /// Let keys on leases expire when their lease would end without renewal
     #[arg(long)]
     lease_times: bool,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum, all or local
+    /// Replicas that must respond in a leaderless keyspace: auto, one, quorum, all or local
     /// [default: quorum]
     #[arg(long)]
     copies: Option<CopiesArg>,
@@ -99,6 +99,7 @@ impl ExportArgs {
                 true => note!("{count} keys exported"),
                 false => note!("{count} keys of keyspace {keyspace} exported"),
             }
+            source.leaderless.iter().for_each(note_missed_quorum);
             note_locks(&client.keyspace(&keyspace), &keys).await;
             if !self.range.is_given() {
                 note_streams(&client.keyspace(&keyspace)).await;
@@ -136,7 +137,7 @@ impl ExportArgs {
         for name in names {
             let keyspace = client.keyspace(name);
             if keyspace.protocol().await?.is_hashed() {
-                leaderless.insert(*name, stay_in(&keyspace).await?);
+                leaderless.insert(*name, stay_in(&keyspace).await?.tracking_quorum());
             } else {
                 strict.push(*name);
             }

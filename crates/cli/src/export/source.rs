@@ -17,6 +17,8 @@ pub(super) struct Source {
     /// The same keys at the same moment; `None` in a leaderless keyspace.
     again: Option<Scan>,
     collections: Option<(Listing<i128>, Listing<Bytes>)>,
+    /// The handle that it reads through, in a leaderless keyspace.
+    pub(super) leaderless: Option<Keyspace>,
     /// Keys on leases that were returned without a time.
     pub(super) leased: u64,
 }
@@ -24,7 +26,7 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn strict(keyspace: &SnapshotKeyspace, keys: &Keys, with_times: WithTimes) -> Self {
         let scan = || with_times(keyspace.scan(keys.clone()));
-        Self { values: scan(), again: Some(scan()), collections: None, leased: 0 }
+        Self { values: scan(), again: Some(scan()), collections: None, leaderless: None, leased: 0 }
     }
 
     pub(super) fn leaderless(keyspace: &Keyspace, keys: &Keys) -> Self {
@@ -33,6 +35,7 @@ impl Source {
             values: keyspace.scan(keys.clone()).with_expiry(),
             again: None,
             collections,
+            leaderless: Some(keyspace.clone()),
             leased: 0,
         }
     }

@@ -350,7 +350,7 @@ fn position_of(progress: Progress) -> Position {
 /// Refuses to resume if the keyspace no longer has the first record of the earlier run.
 async fn check_witness(keyspace: &Keyspace, file: &ProgressFile) -> Result<(), Problem> {
     let Some(witness) = file.witness() else { return Ok(()) };
-    let found = keyspace.get(witness.key.clone()).await?;
+    let found = keyspace.clone().last_writer_wins().get(witness.key.clone()).await?;
     if found.is_some_and(|kv| kv.create_revision.0 <= witness.revision) {
         return Ok(());
     }

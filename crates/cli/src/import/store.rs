@@ -161,7 +161,7 @@ async fn put_until(
     (key, value, time): (Bytes, Bytes, SystemTime),
     sent: Sent,
 ) -> Result<(), Failure> {
-    if sent == Sent::Maybe {
+    if sent == Sent::Maybe && !keyspace.protocol().await?.is_hashed() {
         let (read, until) = keyspace.get_with_expiry(key.clone(), ReadOptions::default()).await?;
         if until == Some(time) && read.kv.is_some_and(|kv| kv.value == value) {
             return Ok(());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use atoll_client_lite::{
     Cached, Event, EventKind, Increment, KeyValue, Keyspace, Lease, Leases, Previous, PutOp, Scan,
-    Snapshot, Watch,
+    Snapshot, Versions, Watch, Written,
 };
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -50,6 +50,16 @@ pub(crate) async fn keyspace(ks: &Keyspace, call: &Call) -> Outcome {
                 watch.with(starts, |it, starts| it.from_each(BTreeMap::clone(&object(starts))));
             feed("Watch", (watch.start().await?, VecDeque::<Event>::new()))
         }
+        "versions" => {
+            let Versions { values, context, has_quorum } = ks.versions(key).await?;
+            let values: Vec<_> = values.iter().map(text).collect();
+            json!({ "values": values, "context": context.to_string(), "has_quorum": has_quorum })
+        }
+        "put_copies" => written(ks.put_copies(key, call.data("1")).await?),
+        "put_after" => {
+            written(ks.put_after(&text(key).parse()?, call.data("1"), call.data("2")).await?)
+        }
+        "delete_after" => written(ks.delete_after(&text(key).parse()?, call.data("1")).await?),
         "add" => none(ks.add(key, amount).await)?,
         "counter" => json!(ks.counter(key).await?),
         "insert" => none(ks.insert(key, call.data("1")).await)?,
@@ -59,6 +69,10 @@ pub(crate) async fn keyspace(ks: &Keyspace, call: &Call) -> Outcome {
         "stream" => keep("Stream", ks.stream(key)),
         _ => locks::open(ks, call).await?,
     })
+}
+
+fn written(Written { copies, replicas, has_quorum }: Written) -> Value {
+    json!({ "copies": copies, "replicas": replicas, "has_quorum": has_quorum })
 }
 
 pub(crate) async fn scan(mut scan: Scan, call: &Call) -> Outcome {

@@ -99,6 +99,7 @@ async fn client(db: &Client, call: &Call) -> Outcome {
         }
         "keyspace" => {
             let keyspace = db.keyspace(name).with(call.text("copies"), |it, copies| match copies {
+                "auto" => it.copies(Copies::Auto),
                 "one" => it.copies(Copies::One),
                 "quorum" => it.copies(Copies::Quorum),
                 "all" => it.copies(Copies::All),

@@ -210,7 +210,8 @@ async fn read_page(
     keyspace: &Keyspace,
     keys: Keys,
 ) -> Result<(Vec<KeyValue>, Option<Keys>), Failure> {
-    let mut scan = keyspace.scan(keys).shard_by_shard().page_bytes(PAGE_BYTES).page_keys(PAGE_KEYS);
+    let scan = keyspace.clone().last_writer_wins().scan(keys);
+    let mut scan = scan.shard_by_shard().page_bytes(PAGE_BYTES).page_keys(PAGE_KEYS);
     let Some(page) = scan.next_page().await? else { return Ok((Vec::new(), None)) };
     Ok((page.kvs, scan.remaining().cloned()))
 }

@@ -323,6 +323,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         regions: catalog.region_policy(record.id).map(super::regions::save),
         quota_bytes: catalog.balance().quota(record.id).bytes,
         quota_rate: catalog.balance().quota(record.id).rate,
+        last_writer_wins: record.last_writer_wins(),
         ..SavedKeyspace::default()
     }
 }

@@ -48,7 +48,8 @@ pub(super) async fn save(
             transfer.advance(write(pairs)?).await;
         }
     } else {
-        let mut scan = keyspace.scan(keys).page_bytes(PAGE_BYTES);
+        // The scan only finds the keys, and limits the size of a page.
+        let mut scan = keyspace.clone().last_writer_wins().scan(keys).page_bytes(PAGE_BYTES);
         while let Some(page) = scan.next_page().await? {
             let reads = page.kvs.into_iter().map(|kv| all_values(keyspace.clone(), kv.key));
             let reads = reads.collect();
@@ -69,7 +70,7 @@ pub(super) async fn save(
     Ok(writer)
 }
 
-/// Reads all concurrent values of a key. The one that a scan returns comes last.
+/// Reads all concurrent values of a key. The latest comes last.
 async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<SavedPair>, BackupError> {
     let read = keyspace.execute(LeaderlessOp::ExpiringVersions { key: key.clone() }).await?;
     let versions = match read.result {
@@ -167,7 +168,7 @@ async fn check_counters(keyspace: &Keyspace, expected: u128) -> Result<(), Backu
 pub(super) async fn has_data(keyspace: Keyspace) -> Result<bool, Failure> {
     let keyspace = keyspace.copies(Copies::Quorum);
     let (mut counters, mut sets) = (keyspace.counters(Keys::all()), keyspace.sets(Keys::all()));
-    let mut found = keyspace.scan(Keys::all()).limit(1).next().await?.is_some();
+    let mut found = keyspace.scan(Keys::all()).keys_only().limit(1).next().await?.is_some();
     while !found && let Some(page) = counters.next_page().await? {
         found = !page.is_empty();
     }

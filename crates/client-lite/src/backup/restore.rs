@@ -131,6 +131,10 @@ pub(super) async fn restore(
         Err(failure) if failure.code == Code::TooLarge => commit(None).await?,
         committed => committed?,
     }
+    // The record of a hidden keyspace can't be changed.
+    for saved in manifest.keyspaces.iter().filter(|it| it.last_writer_wins) {
+        client.set_last_writer_wins(&saved.name, true).await?;
+    }
     let Some(users) = users else { return Ok(()) };
     users.add(transfer).await.map_err(|mut failure| {
         failure.message += "; the keyspaces are restored, add users with --only-users";

@@ -60,7 +60,7 @@ async fn probe(client: &Client, name: &str) -> Result<(), Failure> {
     let Some(found) = catalog.keyspace(name) else { return Ok(()) };
     if found.record.protocol.is_hashed() {
         let keyspace = client.keyspace(name).copies(Copies::Quorum);
-        return keyspace.scan(Keys::all()).limit(1).next_page().await.map(drop);
+        return keyspace.last_writer_wins().scan(Keys::all()).limit(1).next_page().await.map(drop);
     }
     let hidden = catalog.partitioned().visible_in(found.record.id).map(Partitions::keyspace_name);
     let names: BTreeSet<_> = hidden.chain([name.to_owned()]).collect();

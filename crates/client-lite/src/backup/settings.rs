@@ -30,6 +30,7 @@ fn overwrite(saved: &mut SavedKeyspace, settings: Settings) {
         // The rename passes these on.
         splits: _,
         quota: _,
+        last_writer_wins: _,
     } = settings;
     if let Some(protocol) = protocol {
         protocol.name().clone_into(&mut saved.protocol);

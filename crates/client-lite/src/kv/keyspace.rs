@@ -319,8 +319,11 @@ impl Keyspace {
         };
         // A read whose value is known is sent too, since only a node can check its permission.
         let at = if let Some(Seen::Revision(at)) = seen { Some(at) } else { options.at };
-        let (shard, response) =
-            Turn::run(turn.as_ref(), pin!(self.send(dest, body(at), deadline))).await?;
+        // A later write of its group may have made a conflict.
+        let picking =
+            matches!(seen, Some(Seen::Value(_))).then(|| Box::new(self.clone().last_writer_wins()));
+        let read = pin!(picking.as_deref().unwrap_or(self).send(dest, body(at), deadline));
+        let (shard, response) = Turn::run(turn.as_ref(), read).await?;
         Ok((shard, response, seen))
     }
 

@@ -70,10 +70,11 @@ impl Keyspace {
     }
 
     async fn delete_pages(&self, keys: Keys, count: &mut u64) -> Result<(), Failure> {
-        let mut rest = Some(keys);
+        // The values only limit the size of a batch.
+        let (reader, mut rest) = (self.clone().last_writer_wins(), Some(keys));
         while let Some(keys) = rest {
             // A new scan each time: the revision of the last one may be compacted.
-            let mut scan = self.scan(keys.clone()).shard_by_shard().page_keys(BATCH_KEYS);
+            let mut scan = reader.scan(keys.clone()).shard_by_shard().page_keys(BATCH_KEYS);
             scan.next_page().await?;
             rest = scan.remaining().cloned();
             let batch = keys.clip(keys.start(), rest.as_ref().map(Keys::start));

@@ -1,12 +1,16 @@
 //! Concurrent versions of a key in leaderless keyspaces.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::str::FromStr;
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
 };
-use atoll_base::{Direction, Failure, Revision, ShardId};
+use atoll_base::{Code, Direction, Failure, Incarnation, NodeId, ReplicaId, Revision, ShardId};
 use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -26,18 +30,57 @@ const SPARE_KEYS: u64 = 8;
 /// All versions of a key of a leaderless keyspace, as one replica has them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Versions {
-    /// The values, starting with the one that [`Keyspace::get`] returns. There are several after
-    /// concurrent writes, and none if the key does not exist.
+    /// The values, the latest first. There are several after concurrent writes, and none if the key
+    /// does not exist.
     pub values: Vec<Bytes>,
     /// The causal context of the read, for [`Keyspace::put_after`].
     pub context: Context,
+    /// Whether a majority took part, so that the read has the guarantees of
+    /// [`Copies::Quorum`](crate::Copies::Quorum).
+    pub has_quorum: bool,
 }
 
-/// Identifies the versions that a caller has read.
+/// Identifies the versions that a caller has read. Its text is the same in all libraries, so another
+/// process can make the write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Context {
     /// The versions.
     pub versions: Vec<VersionId>,
+}
+
+impl Versions {
+    /// Whether a plain read has failed because a key has differing concurrent values.
+    #[must_use]
+    pub fn is_conflict(failure: &Failure) -> bool {
+        matches!(Refusal::of(failure), Some(Refusal::ConcurrentValues { .. }))
+    }
+}
+
+impl Display for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, VersionId { origin, number, part }) in self.versions.iter().enumerate() {
+            let separator = if at == 0 { "" } else { "," };
+            write!(f, "{separator}{}.{}.{number}.{part}", origin.node.0, origin.incarnation.0)?;
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for Context {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        let version = |text: &str| {
+            let numbers: Option<Vec<u64>> = text.split('.').map(|it| it.parse().ok()).collect();
+            let [node, incarnation, number, part] = numbers?[..] else { return None };
+            let origin = ReplicaId { node: NodeId(node), incarnation: Incarnation(incarnation) };
+            Some(VersionId { origin, number, part: part.try_into().ok()? })
+        };
+        let versions: Option<_> = text.split_terminator(',').map(version).collect();
+        versions.map(|versions| Self { versions }).ok_or_else(|| {
+            Failure::new(Code::InvalidArgument, "the context is not from a read of versions")
+        })
+    }
 }
 
 impl Keyspace {
@@ -68,18 +111,20 @@ impl Keyspace {
     /// # }
     /// ```
     pub async fn versions(&self, key: impl Into<Bytes>) -> Result<Versions, Failure> {
-        match self.execute(LeaderlessOp::Versions { key: key.into() }).await?.result {
+        let response = self.execute(LeaderlessOp::Versions { key: key.into() }).await?;
+        let has_quorum = response.has_quorum;
+        match response.result {
             LeaderlessResult::Versions(found) => {
                 let versions = found.iter().map(|version| version.id).collect();
                 let values = found.into_iter().map(|Version { value, .. }| value).collect();
-                Ok(Versions { values, context: Context { versions } })
+                Ok(Versions { values, context: Context { versions }, has_quorum })
             }
             other => Err(unexpected("a leaderless request", &other)),
         }
     }
 
     /// Sets a key in a leaderless keyspace and returns how many replicas stored it. Replaces all
-    /// versions known to the replica that accepts the write.
+    /// versions that a read through this handle would return.
     ///
     /// # Errors
     /// As [`Keyspace::put`]; `Unsupported` unless the keyspace is leaderless.
@@ -120,6 +165,15 @@ impl Keyspace {
     }
 }
 
+/// One page of each shard.
+#[derive(Default)]
+struct ShardPages {
+    pages: Vec<RangePage>,
+    times: Expiries,
+    /// The first key of each page that has differing concurrent values.
+    conflicts: BTreeSet<Bytes>,
+}
+
 impl Scan {
     /// The next page of a hash-partitioned keyspace: reads every shard and merges the results up to
     /// the key that all of them have reached.
@@ -131,7 +185,8 @@ impl Scan {
     ) -> Result<(Page, Expiries, Option<Bytes>), Failure> {
         let share = limit.div_ceil(shards.len().max(1) as u64) + SPARE_KEYS;
         let query = RangeQuery { limit: Some(share.min(limit)), ..query };
-        let (pages, times) = self.all_shards(&query, &shards, deadline).await?;
+        let ShardPages { pages, times, conflicts } =
+            self.all_shards(&query, &shards, deadline).await?;
         let direction = query.direction;
         let is_before = |a: &Bytes, b: &Bytes| match direction {
             Direction::Forward => a < b,
@@ -150,6 +205,10 @@ impl Scan {
             more = Some(first_left.key.clone());
             kvs.truncate(limit as usize);
         }
+        // A conflict beyond the page must not fail a scan that ends before it.
+        if let Some(kv) = kvs.iter().find(|kv| conflicts.contains(&kv.key)) {
+            self.keyspace().check_conflict(&kv.key)?;
+        }
         let (shard, revision) = (ShardId(0), Revision::ZERO);
         Ok((Page { shard, revision, staleness: Duration::MAX, kvs }, times, more))
     }
@@ -160,20 +219,22 @@ impl Scan {
         query: &RangeQuery,
         shards: &[Descriptor],
         deadline: Instant,
-    ) -> Result<(Vec<RangePage>, Expiries), Failure> {
+    ) -> Result<ShardPages, Failure> {
         let requests = shards.iter().map(|shard| {
             let body = self.request(query.clone(), self.consistency);
-            self.keyspace().send(Where::Shard(shard.shard), body, deadline)
+            self.keyspace().translate(Where::Shard(shard.shard), body, deadline)
         });
-        let (mut pages, mut all_times) = (Vec::with_capacity(shards.len()), Expiries::new());
+        let mut all = ShardPages::default();
         let mut requests = FuturesUnordered::from_iter(requests);
         while let Some(response) = requests.next().await {
+            let (_, body, conflict) = response?;
             let (page, times, _) =
-                response?.1.into_page().map_err(|other| unexpected("a range", &other))?;
-            pages.push(page);
-            all_times.extend(times);
+                body.into_page().map_err(|other| unexpected("a range", &other))?;
+            all.pages.push(page);
+            all.times.extend(times);
+            all.conflicts.extend(conflict);
         }
-        Ok((pages, all_times))
+        Ok(all)
     }
 
     /// Counts the keys of a range in a hash-partitioned keyspace.
@@ -193,7 +254,7 @@ impl Scan {
         let mut count = 0;
         loop {
             let (one, deadline) = (std::slice::from_ref(shard), self.keyspace().deadline());
-            let (mut pages, _) = self.all_shards(&query, one, deadline).await?;
+            let mut pages = self.all_shards(&query, one, deadline).await?.pages;
             let Some(page) = pages.pop() else { return Ok(count) };
             count += page.count;
             let Some(next) = page.uncounted else { return Ok(count) };

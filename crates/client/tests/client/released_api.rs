@@ -1,6 +1,6 @@
 //! The released Rust API: its names, and the shape of every type that a program can match or build
-//! exhaustively. If this file stops compiling, so do users' programs: add a new type instead of a
-//! field or variant. Lines are added at a release and never changed.
+//! exhaustively. If this file stops compiling, so may users' programs. Change a line only where users
+//! gain, and give the upgrade step in `docs/versions.md`.
 //!
 //! `atoll_raft::Config` has a field behind a feature, so the tests of that crate check its shape.
 
@@ -217,9 +217,9 @@ structs! {
     atoll_client::TxnOp { compares, then, otherwise }
     atoll_client::TxnResponse { shard, revision, succeeded, results }
     atoll_client::Unsettled { txn, anchor, part }
-    atoll_client::Versions { values, context }
+    atoll_client::Versions { values, context, has_quorum }
     atoll_client::WatchResponse { shard, events, through }
-    atoll_client::Written { copies, replicas }
+    atoll_client::Written { copies, replicas, has_quorum }
     atoll_cluster::job::Claim { record, since }
     atoll_cluster::job::ClaimRecord { node, attempt }
     atoll_cluster::job::DoneRecord { node, attempt, millis, part, keys, counters, skipped, log }
@@ -268,7 +268,7 @@ enums! {
     }
     atoll_client::CompareTarget { Version(_), Create(_), Mod(_), Value(_), Lease(_), Count(_) }
     atoll_client::Consistency { Linearizable, Stale { max } }
-    atoll_client::Copies { One, Quorum, All }
+    atoll_client::Copies { One, Auto, Quorum, All }
     atoll_client::Direction { Forward, Backward }
     atoll_client::EventKind { Put(_), Delete }
     atoll_client::Happened { No, Maybe, Yes }

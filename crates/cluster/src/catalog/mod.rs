@@ -26,6 +26,7 @@ pub mod check;
 mod copies;
 mod founding;
 mod in_sync;
+mod keyspace_flags;
 pub mod operation;
 pub mod partitions;
 pub mod quota;

@@ -5,15 +5,12 @@
 //! members than their record says.
 
 use atoll_base::KeyspaceId;
-use bytes::Bytes;
 
+use super::keyspace_flags::HAS_EXACT_REPLICAS;
 use super::{Catalog, KeyspaceRecord};
 
 /// What `system` and `default` grow to when the cluster has the nodes.
 pub const BUILT_IN_REPLICAS: usize = 3;
-
-/// A bit of the flags that follow the known fields of a keyspace's record since format 4.
-const IS_EXACT: u8 = 1;
 
 /// The replicas that a keyspace should have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,9 +28,7 @@ impl KeyspaceRecord {
     /// The record with a number of replicas that an operator has chosen.
     #[must_use]
     pub(crate) fn with_exact_replicas(&self, replicas: u32) -> Self {
-        let (flags, rest) = self.unknown.split_first().unwrap_or((&0, &[]));
-        let unknown = Bytes::from([&[flags | IS_EXACT], rest].concat());
-        Self { replicas, unknown, ..self.clone() }
+        Self { replicas, ..self.with_flag(HAS_EXACT_REPLICAS, true) }
     }
 
     /// A restore gives `default` another id, and keeps a larger number of replicas.
@@ -43,7 +38,7 @@ impl KeyspaceRecord {
     }
 
     fn has_exact_replicas(&self) -> bool {
-        self.unknown.first().is_some_and(|flags| flags & IS_EXACT != 0)
+        self.has_flag(HAS_EXACT_REPLICAS)
     }
 }
 

@@ -101,6 +101,28 @@ pub(super) fn create_counted_as(
     Ok(CreatePlan { txn, keyspace, shards })
 }
 
+/// Plans what plain reads of a leaderless keyspace do with differing concurrent values. It returns
+/// `None` if they do that already.
+///
+/// # Errors
+/// `NotFound`; `Unsupported` for a strict keyspace.
+pub fn set_last_writer_wins(
+    catalog: &Catalog,
+    name: &str,
+    wins: bool,
+) -> Result<Option<TxnOp>, Failure> {
+    let at = catalog.require_keyspace(name)?;
+    if !at.record.protocol.is_hashed() {
+        let text = format!("keyspace {name} is strict, so its keys have no concurrent values");
+        return Err(Failure::new(Code::Unsupported, text));
+    }
+    Ok((at.record.last_writer_wins() != wins).then(|| TxnOp {
+        compares: vec![unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision))],
+        then: vec![put(&Record::Keyspace(at.record.with_last_writer_wins(wins)))],
+        ..TxnOp::default()
+    }))
+}
+
 /// The step that lets a new keyspace split automatically.
 pub(super) fn enable_auto_split(keyspace: KeyspaceId) -> TxnStep {
     let (table, id) = (Table::default(), keyspace.0.into());

@@ -35,6 +35,7 @@ pub use change::Change;
 pub use kept_members::create_with_copies_of;
 pub use keyspace::{
     CreatePlan, create_keyspace, drop_keyspace, rename_keyspaces, rename_with_subjects,
+    set_last_writer_wins,
 };
 pub use replacement::Settings;
 pub use shards::{

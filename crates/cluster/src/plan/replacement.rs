@@ -51,6 +51,8 @@ pub struct Settings {
     pub splits: Option<KeyspacePolicy>,
     /// Its quota.
     pub quota: Option<Quota>,
+    /// Whether the last writer wins among concurrent values.
+    pub last_writer_wins: Option<bool>,
 }
 
 impl Settings {
@@ -101,6 +103,7 @@ impl Settings {
             regions: placements.get(id.0.into()).filter(|it| !it.is_empty()).cloned(),
             splits: splits.filter(|it| !it.auto_split || it.target_shards != 0),
             quota: quotas.get(id.0.into()).copied().filter(|it| *it != Quota::default()),
+            last_writer_wins: at.record.last_writer_wins().then_some(true),
         }
     }
 
@@ -130,6 +133,7 @@ impl Settings {
             // The rename passes these on.
             splits: _,
             quota: _,
+            last_writer_wins: _,
         } = self;
         spec.protocol = protocol.unwrap_or(spec.protocol);
         spec.replicas = replicas.or(spec.replicas);
@@ -148,7 +152,10 @@ pub(super) fn pass_on(catalog: &Catalog, name: &str, new: &mut KeyspaceRecord, t
     if goal == Some(ReplicaGoal::Exactly(new.replicas as usize)) {
         *new = new.with_exact_replicas(new.replicas);
     }
-    let Settings { splits, quota, .. } = Settings::of(catalog, name);
+    let Settings { splits, quota, last_writer_wins, .. } = Settings::of(catalog, name);
+    if let Some(wins) = last_writer_wins.filter(|_| new.protocol.is_hashed()) {
+        *new = new.with_last_writer_wins(wins);
+    }
     if let Some(quota) = quota {
         // An equal quota is written too, since it may be removed meanwhile.
         set(txn, &catalog.balance().quotas, new.id.0.into(), Some(&quota));

@@ -25,7 +25,11 @@ pub(super) fn admit(
         body => {
             let refused = |what| unsupported(format!("shard {}", descriptor.shard), what);
             let op = LeaderlessOp::of(&body).map_err(refused)?;
-            LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY }
+            LeaderlessRequest {
+                op,
+                copies: Copies::default_for(&body),
+                after: VersionVector::EMPTY,
+            }
         }
     };
     // A replica applies only durable updates, so its reads would fall behind too.
@@ -132,7 +136,7 @@ pub(super) fn redirect_from_damage(
 }
 
 /// Whether another node is up, and its disk does not hang.
-fn can_write(node: NodeId, turn: &TurnContext) -> bool {
+pub(super) fn can_write(node: NodeId, turn: &TurnContext) -> bool {
     turn.peers.get(&node) != Some(&false) && turn.health.of(node).disk != DiskState::Hanging
 }
 

@@ -10,10 +10,11 @@
 //! ```
 //!
 //! `replica` has the phases of a replica, `open` its start, `running` the serving phase,
-//! `admission` and `requests` the request path, and `snapshot` repair beyond the logs.
+//! `admission`, `requests` and `copies` the request path, and `snapshot` repair beyond the logs.
 
 mod admission;
 mod catch_up;
+mod copies;
 mod expiry;
 pub(crate) mod open;
 pub(crate) mod replica;

@@ -15,21 +15,24 @@
 //!   Dolev 1995).
 //!   A quorum write that replaces versions passes through `Confirming` too, so that it replaces
 //!   all that such a read would return.
+//! * **LEADERLESS-11** A request with [`Copies::Auto`] takes the same steps. A step goes on without a
+//!   quorum only when all voters that work have responded. Its response then does not
+//!   claim a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, Replaces, Write, WritesWriter};
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, NodeId, Retry, Timestamp, VersionVector, injected_bug,
+    Code, Epoch, Failure, Feature, Happened, Retry, Timestamp, VersionVector, injected_bug,
 };
 use atoll_cluster::{
     AnswerForm, ConfirmedMembers, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse,
     LeaderlessResult, ResponseBody,
 };
-use atoll_replica::SyncState;
 use atoll_state_machine::MachineError;
 use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite, Visits};
+use bytes::Bytes;
 
 use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;
@@ -81,7 +84,9 @@ impl Running {
         };
         let stage = Stage::Session(op, after, turn.now.after(SESSION_WAIT));
         let progress = WriteProgress::default();
-        self.enqueue(Caller { request, form, copies, among, expiry, progress }, stage, turn)
+        let has_quorum = copies != Copies::One && among.is_none();
+        let caller = Caller { request, form, copies, among, has_quorum, expiry, progress };
+        self.enqueue(caller, stage, turn)
     }
 
     pub(super) fn await_members(
@@ -95,6 +100,7 @@ impl Running {
             form: AnswerForm::Leaderless,
             copies: Copies::One,
             among: None,
+            has_quorum: false,
             expiry: None,
             progress: WriteProgress::default(),
         };
@@ -116,7 +122,7 @@ impl Running {
         let mut queued = Vec::new();
         self.requests.visits = Visits::default();
         for (mut caller, stage) in std::mem::take(&mut self.requests.waiting) {
-            match self.advance(&caller, stage, turn) {
+            match self.advance(&mut caller, stage, turn) {
                 Ok(Next::Wait(stage)) => match self.check_wait(&caller, &stage, turn) {
                     Ok(()) => self.requests.waiting.push((caller, stage)),
                     Err(failure) => turn.refuse(caller.request, failure),
@@ -142,21 +148,12 @@ impl Running {
 
     fn advance(
         &mut self,
-        caller: &Caller,
+        caller: &mut Caller,
         stage: Stage,
         turn: &mut TurnContext,
     ) -> Result<Next, Failure> {
-        let members = self.group.members();
-        let (replicas, epoch) = (members.voters.len(), members.epoch);
-        let counted = self.counted(caller);
-        let (needed, majority) =
-            (caller.copies.of(counted.len()), Copies::Quorum.of(counted.len()));
-        let has_copies =
-            |(origin, number), count| self.group.copies_among(counted, origin, number) >= count;
         let is_local = caller.copies == Copies::One;
         let has_room = !self.requests.visits.fill_a_turn();
-        let is_synced = self.is_voter() && self.group.sync_state() == SyncState::Synced;
-        let respond = |it: LeaderlessResponse| Ok(Next::Respond(it.in_form(caller.form.clone())));
         match stage {
             Stage::Session(..) | Stage::Confirming(..) | Stage::Deferred(_)
                 if !self.is_serving() =>
@@ -176,16 +173,14 @@ impl Running {
                     {
                         self.accept(writes, turn)
                     }
-                    op if is_local => respond(self.read(&op, turn)?),
+                    op if is_local => Ok(respond(caller, self.read(&op, turn)?)),
                     op => {
                         let round = self.group.start_round();
                         self.advance(caller, Stage::Confirming(op, round), turn)
                     }
                 }
             }
-            Stage::Confirming(op, round)
-                if is_synced && self.group.confirmations_among(counted, round) >= needed =>
-            {
+            Stage::Confirming(op, round) if self.is_confirmed(caller, round, turn) => {
                 if let LeaderlessOp::Write(writes) = op {
                     return self.accept(writes, turn);
                 }
@@ -194,29 +189,30 @@ impl Running {
             }
             Stage::Deferred(writes) => self.accept(writes, turn),
             Stage::Deleting(rest) if has_room => self.continue_delete(caller, rest, turn),
-            // The response waits until a majority has every update that the read has seen. A later
-            // quorum read then meets one of those replicas, and can't return an older value.
             Stage::Read(response)
-                if is_synced && response.seen.iter().all(|update| has_copies(update, majority))
+                if self.is_read_replicated(caller, &response.seen, turn)
                     || injected_bug!(ReadNotHeld) =>
             {
-                respond(response)
+                Ok(respond(caller, response))
             }
             Stage::Written { number, replaced }
-                if is_local || is_synced && has_copies((self.group.id(), number), needed) =>
+                if is_local || self.is_write_replicated(caller, number, turn) =>
             {
                 let copies = self.group.copies(self.group.id(), number).max(1) as u32;
-                let result =
-                    LeaderlessResult::Written { replaced, copies, replicas: replicas as u32 };
+                let replicas = self.group.members().voters.len() as u32;
+                let result = LeaderlessResult::Written { replaced, copies, replicas };
                 let mut seen = VersionVector::EMPTY;
                 seen.advance(self.group.id(), number);
-                respond(LeaderlessResponse { result, seen })
+                let response =
+                    LeaderlessResponse { result, seen, has_quorum: false, conflict: None };
+                Ok(respond(caller, response))
             }
             Stage::Members(wanted)
-                if wanted <= epoch
-                    && is_synced
+                if wanted <= self.group.members().epoch
+                    && self.is_synced()
                     && self.group.change_waits_for(turn.now).is_none() =>
             {
+                let epoch = self.group.members().epoch;
                 let members = ConfirmedMembers { epoch, ..ConfirmedMembers::default() };
                 Ok(Next::Respond(ResponseBody::Members(members)))
             }
@@ -260,29 +256,6 @@ impl Running {
             Stage::Deleting(_) => partly_deleted(failure),
             _ => failure,
         })
-    }
-
-    /// The voters that count as copies for a request.
-    fn counted<'a>(&'a self, caller: &'a Caller) -> &'a [NodeId] {
-        caller.among.as_deref().unwrap_or(&self.group.members().voters)
-    }
-
-    fn check_reachable(&self, caller: &Caller, turn: &TurnContext) -> Result<(), Failure> {
-        let (copies, voters) = (caller.copies, self.counted(caller));
-        if copies == Copies::One {
-            return Ok(());
-        }
-        let up = voters.iter().filter(|node| turn.peers.get(*node) != Some(&false));
-        let reachable = up.filter(|node| self.group.is_reachable(**node, turn.now)).count();
-        let (shard, all, needed) = (self.shard, voters.len(), copies.of(voters.len()));
-        if reachable >= needed {
-            return Ok(());
-        }
-        let local = if caller.among.is_some() { "local " } else { "" };
-        let text = format!(
-            "{local}{copies} needs {needed} of {all} copies of shard {shard}, {reachable} reachable"
-        );
-        Err(Failure::new(Code::Unreachable, text))
     }
 
     fn accept(&mut self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
@@ -411,24 +384,26 @@ impl Running {
             let text = "read refused: the lane is busy with large reads";
             return Err(Failure::new(Code::Overloaded, text));
         }
-        let result = self.read_at(op, turn.clock.earliest(), turn)?;
+        let (result, conflict) = self.read_at(op, turn.clock.earliest(), turn)?;
         if turn.health.time == TimeTrust::Pending
-            && result != self.read_at(op, Timestamp(0), turn)?
+            && result != self.read_at(op, Timestamp(0), turn)?.0
         {
             let text = "read refused for now: a value may have expired, and the node has heard no clock yet";
             return Err(Failure::new(Code::Overloaded, text));
         }
-        Ok(LeaderlessResponse { result, seen: self.group.log.has().clone() })
+        let seen = self.group.log.has().clone();
+        Ok(LeaderlessResponse { result, seen, has_quorum: false, conflict })
     }
 
-    /// Leaves out the versions that have expired by `now`.
+    /// Leaves out the versions that have expired by `now`. Also returns the conflict of a page.
     fn read_at(
         &self,
         op: &LeaderlessOp,
         now: Timestamp,
         turn: &mut TurnContext,
-    ) -> Result<LeaderlessResult, Failure> {
+    ) -> Result<(LeaderlessResult, Option<Bytes>), Failure> {
         let (store, engine, mut visited) = (&self.store, turn.engine.as_ref(), 0);
+        let mut conflict = None;
         let result = match op {
             LeaderlessOp::Versions { key } => store
                 .get(engine, key)
@@ -449,12 +424,16 @@ impl Running {
                     LeaderlessResult::ExpiringVersions(versions)
                 })
             }
-            LeaderlessOp::Range(query) => store
-                .range(engine.view().as_ref(), query, now, &mut visited)
-                .map(|(page, _)| LeaderlessResult::Range(page)),
-            LeaderlessOp::ExpiringRange(query) => store
-                .range(engine.view().as_ref(), query, now, &mut visited)
-                .map(|(page, expiries)| LeaderlessResult::ExpiringRange(page, expiries)),
+            LeaderlessOp::Range(query) | LeaderlessOp::ExpiringRange(query) => {
+                let read = store.range(engine.view().as_ref(), query, now, &mut visited);
+                read.map(|(page, expiries, first_conflict)| {
+                    conflict = first_conflict;
+                    match op {
+                        LeaderlessOp::Range(_) => LeaderlessResult::Range(page),
+                        _ => LeaderlessResult::ExpiringRange(page, expiries),
+                    }
+                })
+            }
             LeaderlessOp::Counters(query) => {
                 // The page leaves out the counters that are zero.
                 let mut rows = 0;
@@ -471,7 +450,7 @@ impl Running {
         };
         let result = result.map_err(|error| damaged(&error))?;
         turn.bytes_read += result.size().max(visited);
-        Ok(result)
+        Ok((result, conflict))
     }
 
     /// Makes updates of the queued writes, of about `entry_bytes_max` each.
@@ -497,6 +476,11 @@ impl Running {
             self.requests.appended.extend(callers.into_iter().map(appended));
         }
     }
+}
+
+fn respond(caller: &Caller, response: LeaderlessResponse) -> Next {
+    let response = LeaderlessResponse { has_quorum: caller.has_quorum, ..response };
+    Next::Respond(response.in_form(caller.form.clone()))
 }
 
 /// Whether the write removes all versions that its replica has.

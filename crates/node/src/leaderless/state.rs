@@ -58,6 +58,8 @@ pub(crate) struct Caller {
     pub(crate) copies: Copies,
     /// The voters that count as copies; `None`: all.
     pub(crate) among: Option<Vec<NodeId>>,
+    /// Whether no step of the request has gone on without a majority of all voters.
+    pub(crate) has_quorum: bool,
     pub(crate) expiry: Option<Expiry>,
     pub(crate) progress: WriteProgress,
 }

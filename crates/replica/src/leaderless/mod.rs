@@ -154,7 +154,10 @@ impl LeaderlessGroup {
             self.peers.entry(*node).or_default();
         }
         self.peers.remove(&self.id.node);
-        self.peers.values_mut().for_each(Peer::forget_replies);
+        for peer in self.peers.values_mut() {
+            peer.forget_replies();
+            peer.stuck_since = None;
+        }
         self.members = members;
         if self.sync == SyncState::Synced {
             self.sync = SyncState::Syncing;
@@ -209,7 +212,11 @@ impl LeaderlessGroup {
         let is_own_epoch = self.is_own_epoch(epoch);
         let peer = self.peers.entry(from).or_default();
         let has_entered_epoch = is_own_epoch && peer.epoch < epoch;
+        let (updates, was_reachable) = (peer.has.updates(), peer.is_reachable(now));
         peer.on_message(now, epoch, &message);
+        let stays_behind = peer.has.updates() == updates && !peer.has.covers(&self.log.has);
+        let is_stuck = was_reachable && (stays_behind || !is_own_epoch);
+        peer.stuck_since = is_stuck.then(|| peer.stuck_since.unwrap_or(now));
         if has_entered_epoch {
             peer.due = now;
         }
@@ -340,7 +347,7 @@ impl LeaderlessGroup {
     /// A peer's node can be reached again.
     pub fn reached(&mut self, node: NodeId, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            (peer.due, peer.silent_since) = (now, Some(now));
+            (peer.due, peer.silent_since, peer.stuck_since) = (now, Some(now), None);
         }
     }
 

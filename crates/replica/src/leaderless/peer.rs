@@ -13,16 +13,18 @@ pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The longest interval, for a peer that does not respond.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A peer counts as unreachable after ignoring probes for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Another replica.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     /// `None` before its first message.
-    incarnation: Option<Incarnation>,
+    pub(super) incarnation: Option<Incarnation>,
     /// Its reported vector.
     pub(super) has: VersionVector,
     pub(super) epoch: Epoch,
+    /// Since when it has responded, but come no closer to this replica's epoch and updates.
+    pub(super) stuck_since: Option<Time>,
     pub(super) sync: SyncState,
     /// Its vector one interval ago. Newer updates may still be in transit from their origin.
     pub(super) had: VersionVector,

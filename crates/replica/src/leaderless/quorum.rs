@@ -19,7 +19,7 @@ use std::time::Duration;
 use atoll_base::{Epoch, NodeId, ReplicaId, Time, VersionVector, injected_bug};
 
 use super::LeaderlessGroup;
-use super::peer::Peer;
+use super::peer::{Peer, SILENCE_MAX};
 use crate::exchange::SyncState;
 
 /// How long a new learner may take to respond.
@@ -92,6 +92,21 @@ impl LeaderlessGroup {
     #[must_use]
     pub fn is_reachable(&self, node: NodeId, now: Time) -> bool {
         self.count(&[node], |peer| peer.is_reachable(now)) == 1
+    }
+
+    /// Whether `node` is this one, or can be expected to confirm a round and to store an update soon.
+    #[must_use]
+    pub fn is_working(&self, node: NodeId, now: Time) -> bool {
+        let is_working = |peer: &Peer| {
+            // Before its first message, a peer only seems to lack the truncated updates.
+            let needs_snapshot =
+                peer.incarnation.is_some() && !peer.has.covers(&self.log.truncated);
+            // It may wait for a repair, or one of the two nodes is cut off from the catalog.
+            let is_stuck = peer.stuck_since.is_some_and(|since| now.since(since) >= SILENCE_MAX);
+            let is_rebuilding = peer.sync == SyncState::Rebuilding;
+            peer.is_reachable(now) && !(is_rebuilding || needs_snapshot || is_stuck)
+        };
+        self.count(&[node], is_working) == 1
     }
 
     /// This replica's sync state in its epoch.

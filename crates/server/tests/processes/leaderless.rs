@@ -1,5 +1,7 @@
 //! Leaderless keyspaces: every node accepts writes during a partition, and replicas converge.
 
+mod defaults;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -68,7 +70,7 @@ impl Writer {
 
 /// All values of each key on one node.
 async fn contents(client: &Client) -> Result<BTreeMap<String, Vec<String>>, String> {
-    let carts = client.keyspace("carts");
+    let carts = client.keyspace("carts").copies(Copies::One).last_writer_wins();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all = BTreeMap::new();
     for kv in carts.scan(Keys::all()).page_keys(50).collect().await.expect("it can be read") {
@@ -298,7 +300,9 @@ async fn concurrent_values_above_the_size_of_a_message_are_read_and_saved() {
         carts.put_after(&Context::default(), "plan", value.clone()).await.unwrap();
     }
     assert!(carts.versions("plan").await.unwrap().values == values);
-    assert!(carts.get("plan").await.unwrap().unwrap().value == values[0]);
+    assert!(
+        carts.clone().last_writer_wins().get("plan").await.unwrap().unwrap().value == values[0]
+    );
     done(&cluster, &["backup", "create", "saved", "--timeout=60"]).await;
     client.drop_keyspace("carts").await.unwrap();
     done(&cluster, &["backup", "restore", "saved", "--keyspace=carts", "--timeout=60"]).await;

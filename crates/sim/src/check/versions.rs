@@ -112,8 +112,12 @@ impl Versions {
     ) -> Result<(), Violation> {
         let mut seen = response.seen.clone();
         // Allowed by docs/regions.md: "is certain to see only the `local` writes of its own region"
-        let is_quorum =
-            request.copies != Copies::One && !matches!(request.op, LeaderlessOp::Among(..));
+        let needs_quorum = matches!(request.copies, Copies::Quorum | Copies::All)
+            && !matches!(request.op, LeaderlessOp::Among(..));
+        let is_quorum = response.has_quorum;
+        require(is_quorum || !needs_quorum, "quorum", || {
+            format!("LEADERLESS-10: {request:?} has succeeded without a quorum")
+        })?;
         if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) =
             request.op.plain()
         {
@@ -184,15 +188,20 @@ impl Versions {
     pub(crate) fn check_rows(&self, store: &VersionStore, engine: &dyn Engine) -> Checked {
         let (all, view) = (|| self.writes_in(&store.state().has), engine.view());
         let puts = all().filter(|it| matches!(it.2, Write::Put { .. }));
-        let mut winners = Vec::new();
+        let (mut winners, mut conflicts) = (Vec::new(), BTreeSet::new());
         for key in puts.map(|it| it.2.key()).collect::<BTreeSet<_>>() {
-            let winner = versions_of(key, all()).into_iter().next();
-            winners.extend(winner.map(|it| (key.clone(), it.value)));
+            let versions = versions_of(key, all());
+            if versions.iter().any(|it| it.value != versions[0].value) {
+                conflicts.insert(key.clone());
+            }
+            winners.extend(versions.into_iter().next().map(|it| (key.clone(), it.value)));
         }
         let (mut values, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(start) = next {
             let query = RangeQuery::new(start, KeyEnd::ToEnd);
-            let (page, _) = store.range(&*view, &query, Timestamp(0), &mut 0)?;
+            let (page, _, conflict) = store.range(&*view, &query, Timestamp(0), &mut 0)?;
+            let wanted = page.kvs.iter().map(|it| &it.key).find(|key| conflicts.contains(*key));
+            same("the first conflict of a page", &wanted.cloned(), &conflict)?;
             values.extend(page.kvs.into_iter().map(|it| (it.key, it.value)));
             next = page.more;
         }

@@ -58,7 +58,8 @@ impl LeaderlessUser {
         }
     }
 
-    /// Reads all data from every voter, with all copies, after the updates in `has`.
+    /// Reads all data from every voter, with all copies, after the updates in `has`. Each voter must
+    /// also find a quorum for a read with the default copies.
     pub(crate) fn read_all(
         &mut self,
         shard: &Descriptor,
@@ -66,9 +67,14 @@ impl LeaderlessUser {
         ctx: &mut ClientContext<'_>,
     ) {
         let read = |op| LeaderlessRequest { op, copies: Copies::All, after: has.clone() };
-        let voters = shard.members.iter().filter(|m| m.role == Role::Voter);
-        let reads = voters.flat_map(|m| all_reads().into_iter().map(|op| (m.node, read(op))));
-        self.final_reads = Some(reads.collect());
+        let voters = || shard.members.iter().filter(|m| m.role == Role::Voter);
+        let reads = voters().flat_map(|m| all_reads().into_iter().map(|op| (m.node, read(op))));
+        let op = LeaderlessOp::Versions { key: KEYS[0].into() };
+        let by_default = LeaderlessRequest { copies: Copies::Auto, ..read(op) };
+        // The last ones are sent first.
+        self.final_reads =
+            Some(voters().map(|m| (m.node, by_default.clone())).chain(reads).collect());
+
         self.requests.set_timer(0, Duration::ZERO, ctx);
     }
 
@@ -120,8 +126,9 @@ impl LeaderlessUser {
                 .unwrap_or_else(|| rng.pick(&all_reads()).expect("there are reads").clone()),
         };
         let copies = match rng.below(9) {
-            0..4 => Copies::One,
-            4..8 => Copies::Quorum,
+            0..3 => Copies::One,
+            3..6 => Copies::Auto,
+            6..8 => Copies::Quorum,
             _ => Copies::All,
         };
         if rng.chance(1, 50) {
@@ -205,6 +212,10 @@ impl Caller for LeaderlessUser {
         {
             ctx.record.others.1 += 1;
             self.observe(&request.op, response);
+            if self.has_read_all() && !response.has_quorum {
+                let text = format!("LEADERLESS-11: {request:?} had no quorum in a healthy cluster");
+                ctx.record.report("quorum", text);
+            }
             match (next_page(&request.op, &response.result), &mut self.final_reads, node) {
                 (Some(op), Some(reads), Some(node)) => {
                     reads.push((node, LeaderlessRequest { op, ..request }))

@@ -25,6 +25,7 @@ pub(crate) fn request(body: &RequestBody) -> String {
         RequestBody::Leaderless(it) => {
             let copies = match it.copies {
                 Copies::One => "one replica",
+                Copies::Auto => "a quorum or all that are reachable",
                 Copies::Quorum => "a quorum",
                 Copies::All => "all replicas",
             };

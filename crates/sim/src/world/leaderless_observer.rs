@@ -83,6 +83,7 @@ impl LeaderlessObserver {
         self.count(match (it.request.op.is_write(), it.request.copies) {
             (true, Copies::One) => "writes",
             (false, Copies::One) => "reads",
+            (_, Copies::Auto) if !response.has_quorum => "requests without a quorum",
             (true, _) => "quorum writes",
             (false, _) => "quorum reads",
         });

@@ -15,7 +15,7 @@ fn replicas_converge_and_lose_no_update() {
     println!("{total:?}");
     let requests = ["writes", "reads", "quorum writes", "quorum reads", "retirements"];
     let repairs = ["snapshot chunks", "repairs from a log", "logs lost", "engines lost"];
-    for what in requests.into_iter().chain(repairs) {
+    for what in requests.into_iter().chain(repairs).chain(["requests without a quorum"]) {
         assert!(total.contains_key(what), "no run had {what}");
     }
 }
@@ -47,6 +47,8 @@ mod injected {
         is_caught(Bug::SnapshotRevivesRows, rows);
         is_caught(Bug::SyncSkipped, &["quorum"]);
         is_caught(Bug::ReadNotHeld, &["quorum"]);
+        is_caught(Bug::QuorumAssumed, &["quorum"]);
+        is_caught(Bug::QuorumNotAwaited, &["quorum"]);
         is_caught(Bug::SessionIgnored, &["session"]);
         is_caught(Bug::EpochsIgnored, &["quorum"]);
         is_caught(Bug::EpochForgotten, &["epochs"]);

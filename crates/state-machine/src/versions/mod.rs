@@ -1,8 +1,8 @@
 //! The storage of a leaderless shard: rows of versions, updated in causal order.
 //!
 //! A put replaces the versions that its origin had (or those that the writer had read), and so does
-//! a delete. Concurrent versions stay beside it. Plain reads return the one with the largest
-//! [stamp](VersionStore::next_stamp).
+//! a delete. Concurrent versions stay beside it, ordered by their
+//! [stamps](VersionStore::next_stamp).
 //!
 //! Counters and sets are rows of versions, too. A counter has one version per origin, and one for
 //! its last delete (`counter`). A set has one row per element, so an insert survives a concurrent
@@ -150,8 +150,9 @@ impl VersionStore {
         }
     }
 
-    /// Reads one page of a range, with the winning version of each key at the time `now`. Adds the
-    /// bytes that it visits to `visited_bytes`.
+    /// Reads one page of a range at the time `now`, with the value of each key that has the largest
+    /// stamp. Also returns the first key that has another value too. Adds the bytes that it visits to
+    /// `visited_bytes`.
     ///
     /// # Errors
     /// [`MachineError`] when the engine can't be read.
@@ -161,9 +162,10 @@ impl VersionStore {
         query: &RangeQuery,
         now: Timestamp,
         visited_bytes: &mut u64,
-    ) -> Result<(RangePage, Expiries), MachineError> {
+    ) -> Result<(RangePage, Expiries, Option<Bytes>), MachineError> {
         let (mut visited, meter) = (0, Meter::new(knobs::page_visited_bytes_max()));
         let mut page = PageBuilder::new(query, &self.limits, Revision::ZERO);
+        let mut conflict = None;
         let (from, to) = self.span(Kind::Value, &query.start, &query.end);
         for pair in with_placeholders(view.scan(self.tree(), bounds(&from, &to), query.direction)) {
             let (name, bytes) = pair.map_err(|e| self.engine(e))?;
@@ -177,6 +179,9 @@ impl VersionStore {
             let (value, expires_at) = if !is_placeholder(&bytes) {
                 let row = self.decode_row(Some(bytes))?.visible_at(now);
                 let Some(version) = row.first() else { continue };
+                if conflict.is_none() && page.needs_value() && Version::differ(row.versions()) {
+                    conflict = Some(key.clone());
+                }
                 (version.value.clone(), row.expires_at(&version.id))
             } else if page.needs_value() {
                 return Err(self.damaged_value(&key));
@@ -195,7 +200,8 @@ impl VersionStore {
             }
         }
         *visited_bytes += meter.bytes();
-        Ok(page.finish())
+        let (page, expiries) = page.finish();
+        Ok((page, expiries, conflict))
     }
 
     /// One page of the counters that are not zero.

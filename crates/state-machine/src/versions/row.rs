@@ -25,7 +25,7 @@ impl Row {
         &self.versions
     }
 
-    /// The version that plain reads return.
+    /// The version with the largest stamp.
     #[must_use]
     pub fn first(&self) -> Option<&Version> {
         self.versions.first()

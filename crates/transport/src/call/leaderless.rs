@@ -95,11 +95,12 @@ fn decode_vector(token: Bytes) -> Result<VersionVector, Failure> {
 pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessRequest {
     let list = |ListQuery { start, end, cursor }| List { start, end: encode_end(end), cursor };
     let mut wire = pb::LeaderlessRequest { token: request.after.encode(), ..Default::default() };
-    wire.set_copies(match request.copies {
-        Copies::One => WireCopies::One,
-        Copies::Quorum => WireCopies::Quorum,
-        Copies::All => WireCopies::All,
-    });
+    match request.copies {
+        Copies::Auto => {}
+        Copies::One => wire.set_copies(WireCopies::One),
+        Copies::Quorum => wire.set_copies(WireCopies::Quorum),
+        Copies::All => wire.set_copies(WireCopies::All),
+    }
     match request.op {
         LeaderlessOp::Among(nodes, op) => {
             let among = nodes.into_iter().map(|node| node.0).collect();
@@ -178,11 +179,12 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
         }
         _ => return Err(malformed("only_value needs versions_of and with_expiry")),
     };
-    let copies = match WireCopies::try_from(wire.copies) {
-        Ok(WireCopies::One) => Copies::One,
-        Ok(WireCopies::Quorum) => Copies::Quorum,
-        Ok(WireCopies::All) => Copies::All,
-        Err(_) => return Err(malformed("copies must be ONE, QUORUM or ALL")),
+    let copies = match wire.copies.map(WireCopies::try_from) {
+        None => Copies::Auto,
+        Some(Ok(WireCopies::One)) => Copies::One,
+        Some(Ok(WireCopies::Quorum)) => Copies::Quorum,
+        Some(Ok(WireCopies::All)) => Copies::All,
+        Some(Err(_)) => return Err(malformed("copies must be ONE, QUORUM or ALL")),
     };
     let op = match wire.among {
         _ if wire.local => return Err(malformed("a call to a shard has among instead of local")),
@@ -222,7 +224,8 @@ pub fn encode_response(response: LeaderlessResponse) -> pb::LeaderlessResponse {
             Body::Elements(Elements { items: items.collect(), next })
         }
     };
-    pb::LeaderlessResponse { body: Some(body), token: response.seen.encode() }
+    let LeaderlessResponse { seen, has_quorum, conflict, .. } = response;
+    pb::LeaderlessResponse { body: Some(body), token: seen.encode(), has_quorum, conflict }
 }
 
 pub(super) fn decode_response(wire: pb::LeaderlessResponse) -> Result<LeaderlessResponse, Failure> {
@@ -254,5 +257,6 @@ pub(super) fn decode_response(wire: pb::LeaderlessResponse) -> Result<Leaderless
             LeaderlessResult::Elements(ListPage { items, next })
         }
     };
-    Ok(LeaderlessResponse { result, seen: decode_vector(wire.token)? })
+    let pb::LeaderlessResponse { token, has_quorum, conflict, .. } = wire;
+    Ok(LeaderlessResponse { result, seen: decode_vector(token)?, has_quorum, conflict })
 }

@@ -274,7 +274,7 @@ fn values(
     view: &dyn ReadView,
     query: &RangeQuery,
 ) -> Result<Page, MachineError> {
-    let (page, _) = state.range(view, query, Timestamp(0), &mut 0)?;
+    let (page, ..) = state.range(view, query, Timestamp(0), &mut 0)?;
     if query.keys_only {
         return Ok((page.kvs.into_iter().map(|kv| (kv, None)).collect(), page.more));
     }

@@ -52,7 +52,7 @@ impl Keyspace {
                 }
                 _ => LeaderlessResult::Versions(versions.into_iter().map(|it| it.0).collect()),
             };
-            return Ok((shard, LeaderlessResponse { result, seen: response.seen }));
+            return Ok((shard, LeaderlessResponse { result, ..response }));
         }
     }
 }

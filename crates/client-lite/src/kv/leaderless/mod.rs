@@ -1,14 +1,16 @@
 //! Requests to leaderless keyspaces: copies, sessions, counters and sets.
 
 mod collections;
+mod conflicts;
 mod large_versions;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use atoll_api::{Command, KeyEnd, Op, Write};
+use atoll_api::{Command, KeyEnd, Op, Version, Write};
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::Call;
@@ -35,7 +37,7 @@ use session::Session;
 
 impl Keyspace {
     /// Sets how many replicas of a leaderless keyspace must respond to each read and write through
-    /// this handle. The default is one.
+    /// this handle. The default is [`Copies::Auto`].
     ///
     /// # Examples
     /// ```no_run
@@ -61,6 +63,22 @@ impl Keyspace {
     pub fn local_copies(mut self) -> Self {
         (self.leaderless.copies, self.leaderless.is_local) = (Some(Copies::Quorum), true);
         self
+    }
+
+    /// Lets the handle and its clones record whether a request with [`Copies::Auto`] goes on without
+    /// a quorum. It is for calls whose results don't say that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tracking_quorum(mut self) -> Self {
+        self.leaderless.has_missed_quorum = Some(Arc::default());
+        self
+    }
+
+    /// See [`Keyspace::tracking_quorum`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_missed_quorum(&self) -> bool {
+        self.leaderless.has_missed_quorum.as_ref().is_some_and(|it| it.load(Ordering::Relaxed))
     }
 
     /// Applies writes of single keys to a leaderless keyspace with few requests: those of one shard
@@ -145,28 +163,35 @@ impl Keyspace {
         let offer = |deadline| {
             may_join.then(|| self.offer(key, Request::Leaderless(write.clone()), deadline))
         };
-        match self.request_in_turn(key, op, offer).await?.result {
+        let LeaderlessResponse { result, has_quorum, .. } =
+            self.request_in_turn(key, op, offer).await?;
+        match result {
             LeaderlessResult::Written { replaced, copies, replicas } => {
-                Ok((Written { copies, replicas }, replaced > 0))
+                Ok((Written { copies, replicas, has_quorum }, replaced > 0))
             }
             other => Err(unexpected("a leaderless request", &other)),
         }
     }
 
-    /// Sends a request that all keyspaces share, with the handle's copies and session.
+    /// Whether a request that all keyspaces share must be translated for a leaderless shard.
+    async fn is_leaderless(&self, dest: Where<'_>, deadline: Instant) -> Result<bool, Failure> {
+        Ok(self.leaderless.is_set()
+            || self.inner().locate(dest, deadline).await?.protocol.is_hashed())
+    }
+
+    /// Sends a read of one key to a keyspace of any kind.
     pub(crate) async fn send(
         &self,
         dest: Where<'_>,
         body: RequestBody,
         deadline: Instant,
     ) -> Result<(ShardId, ResponseBody), Failure> {
-        if !self.leaderless.is_set() {
+        if !self.is_leaderless(dest, deadline).await? {
             return self.inner().read(dest, body, deadline).await;
         }
-        let op = LeaderlessOp::of(&body)
-            .map_err(|what| unsupported("a request with copies or a session", what))?;
-        let (shard, response) = Box::pin(self.request(dest, op, deadline)).await?;
-        Ok((shard, response.in_form(AnswerForm::of(&body))))
+        let (shard, response, conflict) = Box::pin(self.translate(dest, body, deadline)).await?;
+        conflict.map_or(Ok(()), |key| self.check_conflict(&key))?;
+        Ok((shard, response))
     }
 
     /// As `send`, for a put or delete.
@@ -176,14 +201,39 @@ impl Keyspace {
         op: Op,
         deadline: Instant,
     ) -> Result<Applied, Failure> {
-        if !self.leaderless.is_set() {
+        if !self.is_leaderless(dest, deadline).await? {
             return self.write(dest, op, deadline).await;
         }
         let body = RequestBody::Command(Command::anonymous(op));
-        match Box::pin(self.send(dest, body, deadline)).await? {
-            (shard, ResponseBody::Command(reply)) => Ok(Applied { shard, reply }),
-            (_, other) => Err(unexpected("a command", &other)),
+        match Box::pin(self.translate(dest, body, deadline)).await? {
+            (shard, ResponseBody::Command(reply), _) => Ok(Applied { shard, reply }),
+            (_, other, _) => Err(unexpected("a command", &other)),
         }
+    }
+
+    /// Sends a request that all keyspaces share to a leaderless shard, with the handle's copies and
+    /// session. Also returns the first key of which the response has only one of several values.
+    pub(crate) async fn translate(
+        &self,
+        dest: Where<'_>,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<(ShardId, ResponseBody, Option<Bytes>), Failure> {
+        let op = LeaderlessOp::of(&body).map_err(|what| match self.leaderless.is_set() {
+            true => unsupported("a request with copies or a session", what),
+            false => unsupported(format!("keyspace {}", self.name()), what),
+        })?;
+        let copies = self.leaderless.copies.unwrap_or_else(|| Copies::default_for(&body));
+        let mut handle = self.clone();
+        handle.leaderless.copies = Some(copies);
+        let (shard, mut response) = handle.request(dest, op, deadline).await?;
+        let conflict = match (&response.result, &body) {
+            (LeaderlessResult::Versions(all), RequestBody::Get { key, .. }) => {
+                Version::differ(all).then(|| key.clone())
+            }
+            _ => response.conflict.take(),
+        };
+        Ok((shard, response.in_form(AnswerForm::of(&body)), conflict))
     }
 
     /// As `request_once`, but reads the versions of a key one by one if no message can hold them all.
@@ -231,6 +281,11 @@ impl Keyspace {
             (shard, ResponseBody::Leaderless(response)) => {
                 if let Some(session) = session {
                     session.observe(shard, &response.seen);
+                }
+                if let Some(missed) = &self.leaderless.has_missed_quorum
+                    && copies == Copies::Auto
+                {
+                    missed.fetch_or(!response.has_quorum, Ordering::Relaxed);
                 }
                 Ok((shard, response))
             }
@@ -318,4 +373,6 @@ pub struct Written {
     pub copies: u32,
     /// The total number of replicas.
     pub replicas: u32,
+    /// Whether a majority took part, so that the write has the guarantees of [`Copies::Quorum`].
+    pub has_quorum: bool,
 }

@@ -1,6 +1,7 @@
 //! Sessions of leaderless keyspaces (Terry et al. 1994): one version vector per shard.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -72,9 +73,14 @@ pub(crate) struct LeaderlessOptions {
     /// Whether `copies` counts only the replicas in the client's region.
     pub(crate) is_local: bool,
     pub(crate) session: Option<Arc<Session>>,
+    /// Whether reads pick one of a key's concurrent values, whatever the keyspace says.
+    pub(crate) last_writer_wins: bool,
+    /// Set if the handle tracks that.
+    pub(crate) has_missed_quorum: Option<Arc<AtomicBool>>,
 }
 
 impl LeaderlessOptions {
+    /// Whether a strict keyspace must refuse the handle's calls.
     pub(crate) fn is_set(&self) -> bool {
         self.copies.is_some() || self.session.is_some()
     }

@@ -34,8 +34,9 @@ impl CheckedRange {
         self.keys.start()
     }
 
+    /// The scan shows one of a key's [concurrent values](Self::concurrent_values).
     pub(super) fn scan(&self) -> Scan {
-        self.keyspace.scan(self.keys.clone())
+        self.keyspace.clone().last_writer_wins().scan(self.keys.clone())
     }
 
     /// Returns the concurrent values of a key of the range; none unless the keyspace is leaderless.
