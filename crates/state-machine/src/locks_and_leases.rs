@@ -14,7 +14,7 @@ use crate::effect::Effect;
 use crate::error::{MachineError, damaged};
 use crate::keys::{borrowed, parse_attached_key};
 use crate::knobs;
-use crate::kv::check_covers;
+use crate::kv::{check_covers, check_holds};
 use crate::lease::{Lease, LeaseTimes};
 use crate::limits::ITEM_BYTES;
 use crate::lock::{MarkScans, Touched};
@@ -127,7 +127,14 @@ impl ApplyBatch<'_> {
         {
             // This is decided here, because a split may follow the admission of the write.
             atoll_base::cov_mark!("a guard came to another shard than its lock's");
-            return Ok(Some(Refusal::LockElsewhere { shard: self.kv.scope.shard.0 }.into()));
+            let scope = &self.kv.scope;
+            // If the keys have left too, they may still be with the lock, so the caller tries again.
+            let moved = touched.iter().find_map(|it| match it {
+                Touched::Put(key) => check_holds(scope, key).err(),
+                Touched::Delete(start, end) => check_covers(scope, start, end).err(),
+            });
+            let elsewhere = || Refusal::LockElsewhere { shard: scope.shard.0 }.into();
+            return Ok(Some(moved.unwrap_or_else(elsewhere)));
         }
         let has_budget = self.kv.counters.rules.has(Feature::WorkBudgets);
         // One range has no more marks than the shard may have.

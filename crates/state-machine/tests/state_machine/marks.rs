@@ -125,6 +125,17 @@ fn guard_is_refused_if_a_split_has_taken_its_lock_away() {
 }
 
 #[test]
+fn guarded_write_is_tried_again_if_a_split_has_taken_its_key_and_its_lock() {
+    let mut world = World::new(KeyspaceId::DEFAULT, MachineLimits::default());
+    world.locks.succeed(1, Op::History(HistoryOp::UseFormat8Rules));
+    let guard = world.acquire("g");
+    let mut child = world.locks.split(1, &"f".into(), Epoch(3));
+    let reply = world.locks.run(1, Command::anonymous(guarded(&guard, put("k"))));
+    assert!(matches!(&reply, Reply::Failed(it) if it.code == Code::StaleEpoch), "{reply:?}");
+    assert!(accepts(&mut child, &guard, "k"));
+}
+
+#[test]
 fn sweep_under_the_rules_of_format_8_deletes_all_marks() {
     let mut world = World::new(AWAY, MachineLimits::default());
     // The first token needs no mark, since no token is smaller.
