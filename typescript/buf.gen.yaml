@@ -12,6 +12,7 @@ inputs:
       - atoll.v1.Calls
       - atoll.v1.Admin.CreateKeyspace
       - atoll.v1.Admin.DescribeKeyspace
+      - atoll.v1.Admin.ListKeyspaces
       - atoll.v1.Failure
 plugins:
   - local: protoc-gen-ts_proto

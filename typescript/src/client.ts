@@ -32,13 +32,11 @@ export async function connect(options: ConnectOptions | string = {}): Promise<Cl
   const { signal } = options;
   try {
     await connection.logIn(signal);
-    await connection.read(Admin.describeKeyspace, { name: "default" }, { signal });
+    // This needs no majority, so a program can start on the small side of a partition.
+    await connection.read(Admin.listKeyspaces, {}, { signal });
   } catch (error) {
-    // These two refusals also show that a node serves this client.
-    if (!hasCode(error, "not_found") && !hasCode(error, "permission_denied")) {
-      await connection.close();
-      throw error;
-    }
+    await connection.close();
+    throw error;
   }
   return new Client(connection);
 }

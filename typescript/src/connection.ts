@@ -13,7 +13,7 @@ import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import type { CommandId, TxnRequest } from "./generated/atoll/v1/atoll.js";
 import { KeyOrder, type Place, type Turn } from "./key-order.js";
-import { Auth, type Fields, Kv, type Method } from "./methods.js";
+import { Admin, Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { type Duration, durationMs } from "./time.js";
 import { onAbort, Semaphore, sleep, within } from "./waiting.js";
@@ -242,7 +242,7 @@ export class Connection {
       }
       const route = this.#route(signal, happened);
       // A node would refuse a login that carries the old token.
-      const metadata = method.path === Auth.login.path ? metadataOf(undefined) : route.metadata;
+      const metadata = metadataFor(method.path, route.metadata);
       const { sentAt } = route;
       const timeoutMs = Math.ceil(
         Math.min(mayRunOn ? Math.max(attemptMs, ATTEMPT_MS_MAX) : attemptMs, deadline - sentAt),
@@ -378,6 +378,15 @@ function queueOf({ keyspace = "", parts }: Addressed): string {
     !compare?.length && !guards?.length && then?.every((step) => step.ack ?? step.nak ?? step.reject ?? step.postpone);
   const kind = parts?.every(isAck) ? "acks in " : "";
   return `${kind}keyspace ${parts?.map((part) => part.keyspace).join() ?? keyspace}`;
+}
+
+function metadataFor(path: string, usual: Metadata): Metadata {
+  if (path === Auth.login.path) return metadataOf(undefined);
+  if (path !== Admin.listKeyspaces.path) return usual;
+  // The node then answers from its own copy of the catalog, also while it is cut off.
+  const metadata = usual.clone();
+  metadata.set("atoll-catalog-revision", "0");
+  return metadata;
 }
 
 function metadataOf(token: string | undefined): Metadata {

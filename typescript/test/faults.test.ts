@@ -17,6 +17,18 @@ async function newStream(db: Client) {
   return stream;
 }
 
+test("a program starts without a majority, and uses a leaderless keyspace", async () => {
+  await using own = await Cluster.start(3);
+  await using earlier = await own.connect();
+  await earlier.createKeyspace("carts", { protocol: "leaderless", shards: 1 });
+  await earlier.keyspace("carts", { copies: "all" }).put("ann", "apple");
+  await own.stop(2);
+  await own.stop(3);
+  await using db = await own.connect({ endpoints: own.endpoints[0] });
+  assert.equal(String(await db.keyspace("carts").get("ann")), "apple");
+  assert.deepEqual(await db.keyspace("carts").putCopies("ann", "pear"), { copies: 1, replicas: 3, hasQuorum: false });
+});
+
 test("no write is applied twice when every other answer is lost", async () => {
   using proxy = await Proxy.start(node);
   await using db = await cluster.connect({ endpoints: proxy.address });
