@@ -10,7 +10,13 @@ import { test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { AtollError } from "atoll-client";
 
-import { GetRequest, IncrementRequest, PutRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import {
+  Failure,
+  Failure_Happened,
+  GetRequest,
+  IncrementRequest,
+  PutRequest,
+} from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { StreamFetchRequest, StreamFetchResponse } from "../dist/cjs/generated/atoll/v1/streams.js";
 import { ATOLL, Cluster, newName, next, PATIENCE_MS, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
@@ -130,7 +136,10 @@ test("a node that stops answers the calls that have begun, and then ends their s
   await calls.outcomes([put("a")]);
   await own[Symbol.asyncDispose]();
   assert.deepEqual(await waiting, ["shutting_down"]);
-  assert.equal((await calls.ended).code, status.UNAVAILABLE);
+  const { code, metadata } = await calls.ended;
+  assert.equal(code, status.UNAVAILABLE);
+  // A gRPC library may drop the last replies.
+  assert.equal(Failure.decode(metadata.get("atoll-failure-bin")[0] as Buffer).happened, Failure_Happened.MAYBE);
 });
 
 test("a write whose reply is lost with its stream is applied once, and reported as maybe after a refusal", async () => {
