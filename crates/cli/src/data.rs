@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use atoll_api::{Expiry, Write};
 use atoll_client::{
-    Bytes, Code, Consistency, Failure, Happened, Keys, Keyspace, LeaseId, Previous, Protocol,
-    PutOp, ReadOptions, Revision, Scan, Written,
+    Bytes, Code, Consistency, Context, Failure, Happened, Keys, Keyspace, LeaseId, Previous,
+    Protocol, PutOp, ReadOptions, Revision, Scan, Written,
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};
 use atoll_text::quantity;
@@ -59,6 +59,10 @@ pub struct PutArgs {
     /// Print the previous value
     #[arg(long)]
     previous: bool,
+    /// In a leaderless keyspace, replace only the values that `get --versions` has shown with this
+    /// context
+    #[arg(long, value_name = "CONTEXT", conflicts_with_all = ["lease", "ttl", "previous"])]
+    after: Option<Context>,
 }
 
 impl PutArgs {
@@ -68,6 +72,11 @@ impl PutArgs {
         let lease = self.lease.map(LeaseId);
         let op = PutOp { key, value, lease, prev_kv: self.previous, ..PutOp::default() };
         let keyspace = self.guards.over(self.kv.keyspace(Intent::Change).await?).await?;
+        if let Some(context) = &self.after {
+            let written = keyspace.put_after(context, op.key, op.value).await?;
+            self.kv.finish(&keyspace)?;
+            return print_written(written, self.kv.format());
+        }
         let is_plain = lease.is_none() && !self.previous && !self.guards.is_given();
         if is_plain && keyspace.protocol().await? == Protocol::Leaderless {
             let written = match self.ttl {
@@ -175,7 +184,8 @@ pub struct GetArgs {
     /// Print the value as raw bytes; the default when output is not a terminal
     #[arg(long)]
     raw: bool,
-    /// Print all concurrent values of a key in a leaderless keyspace, the latest first
+    /// Print all concurrent values of a key in a leaderless keyspace, the latest first; the JSON
+    /// output has their context for `put --after`
     #[arg(long, conflicts_with_all = ["raw", "stale", "max_age", "at", "as_of"])]
     versions: bool,
     /// Print the seconds until the key expires, or "none", instead of the value
@@ -246,9 +256,14 @@ impl GetArgs {
             note!("not found");
             return Ok(Ended::NotFound);
         }
+        let context = found.context.to_string();
         print_lines(found.values.iter().map(|value| match self.kv.format() {
             Format::Table => encoding.show(value),
-            Format::Json => encoding.object(&[("value", value)]).to_string(),
+            Format::Json => {
+                let mut object = encoding.object(&[("value", value)]);
+                object["context"] = json!(context);
+                object.to_string()
+            }
         }))?;
         Ok(Ended::Success)
     }

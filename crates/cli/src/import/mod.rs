@@ -159,6 +159,7 @@ impl ImportArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let format = self.format.or_else(|| FileFormat::of(&self.file));
         let keyspace = stay_in(&self.guards.over(self.data.keyspace().await?).await?).await?;
+        let keyspace = keyspace.tracking_quorum();
         let destination = Destination {
             cluster: keyspace.client().catalog().unique_id(),
             keyspace: u64::from(keyspace.id().await?.0),
@@ -222,6 +223,7 @@ impl ImportArgs {
             object["skipped"] = skipped.count().into();
         }
         self.data.format().print_or_note(object, text)?;
+        crate::copies::note_missed_quorum(&keyspace);
         if import.expired > 0 {
             note!("{} of them had expired and were left out", import.expired);
         }

@@ -14,7 +14,7 @@ use atoll_api::{Command, KeyEnd, Op, Version, Write};
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::Call;
-use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::leaderless::{only_leaderless, unsupported};
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
@@ -260,7 +260,11 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<(ShardId, LeaderlessResponse), Failure> {
         if op.is_write() && !self.guards().is_empty() {
-            return Err(unsupported("this request", "guards"));
+            let holder = format!("keyspace {}", self.name());
+            return Err(match self.protocol().await?.is_hashed() {
+                true => unsupported(holder, "guards"),
+                false => only_leaderless(holder),
+            });
         }
         let (inner, session) = (self.inner(), self.leaderless.session.as_deref());
         let copies = self.leaderless.copies.unwrap_or_default();

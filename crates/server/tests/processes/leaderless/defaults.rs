@@ -42,7 +42,10 @@ async fn both_sides_of_a_partition_write_and_no_value_is_hidden_afterwards() {
     })
     .await;
     let third = format!("--endpoints={}", cluster.client_address(3));
-    for line in ["get ann", "scan", "put bob fig", "delete bob", "counter get ann"] {
+    std::fs::write(cluster.folder().join("bob.csv"), "key,value\nbob,plum\n").unwrap();
+    for line in
+        ["get ann", "scan", "import bob.csv", "put bob fig", "delete bob", "counter get ann"]
+    {
         let args = line.split(' ').chain(["-k=carts", &third]).map(str::to_owned);
         let mut command = Process::start(cluster.folder(), line, &args.collect::<Vec<_>>());
         let (code, said) = (command.exit_code(LONG).await, command.said());
@@ -108,4 +111,11 @@ async fn commands_refuse_concurrent_values_until_the_last_writer_wins() {
     assert!(Versions::is_conflict(&refused), "{refused}");
     let strict = client.set_last_writer_wins("default", true).await.unwrap_err();
     assert_eq!(strict.code, Code::Unsupported);
+
+    let (_, versions) = run("get -k=carts ann --versions -o=json").await;
+    let first: serde_json::Value = versions.lines().next().unwrap().parse().unwrap();
+    client.keyspace("carts").put_after(&Context::default(), "ann", "late").await.unwrap();
+    let context = first["context"].as_str().unwrap();
+    assert_eq!(run(&format!("put -k=carts ann apple,pear --after={context}")).await.0, 0);
+    assert_eq!(run("get -k=carts ann --versions").await, (0, "apple,pear\nlate\n".to_owned()));
 }
