@@ -62,7 +62,7 @@ pub struct PutArgs {
     /// In a leaderless keyspace, replace only the values that `get --versions` has shown with this
     /// context
     #[arg(long, value_name = "CONTEXT", conflicts_with_all = ["lease", "ttl", "previous"])]
-    after: Option<Context>,
+    replaces: Option<Context>,
 }
 
 impl PutArgs {
@@ -72,7 +72,7 @@ impl PutArgs {
         let lease = self.lease.map(LeaseId);
         let op = PutOp { key, value, lease, prev_kv: self.previous, ..PutOp::default() };
         let keyspace = self.guards.over(self.kv.keyspace(Intent::Change).await?).await?;
-        if let Some(context) = &self.after {
+        if let Some(context) = &self.replaces {
             let written = keyspace.put_after(context, op.key, op.value).await?;
             self.kv.finish(&keyspace)?;
             return print_written(written, self.kv.format());
@@ -185,7 +185,7 @@ pub struct GetArgs {
     #[arg(long)]
     raw: bool,
     /// Print all concurrent values of a key in a leaderless keyspace, the latest first; the JSON
-    /// output has their context for `put --after`
+    /// output has their context for `put --replaces`
     #[arg(long, conflicts_with_all = ["raw", "stale", "max_age", "at", "as_of"])]
     versions: bool,
     /// Print the seconds until the key expires, or "none", instead of the value

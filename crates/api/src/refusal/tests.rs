@@ -330,6 +330,7 @@ fn causes_keep_their_names_whatever_a_user_has_named() {
             failures.filter_map(|it| cause(&it, None)).collect();
         let expected = [
             "byte_quota",
+            "concurrent_values",
             "duplicate_key",
             "id_reused",
             "invalid_token",

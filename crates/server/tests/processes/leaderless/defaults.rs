@@ -116,6 +116,6 @@ async fn commands_refuse_concurrent_values_until_the_last_writer_wins() {
     let first: serde_json::Value = versions.lines().next().unwrap().parse().unwrap();
     client.keyspace("carts").put_after(&Context::default(), "ann", "late").await.unwrap();
     let context = first["context"].as_str().unwrap();
-    assert_eq!(run(&format!("put -k=carts ann apple,pear --after={context}")).await.0, 0);
+    assert_eq!(run(&format!("put -k=carts ann apple,pear --replaces={context}")).await.0, 0);
     assert_eq!(run("get -k=carts ann --versions").await, (0, "apple,pear\nlate\n".to_owned()));
 }
