@@ -3,6 +3,7 @@
 mod console;
 mod control;
 mod dialer;
+mod ports;
 mod proxy;
 mod suggestion;
 mod supervisor;
@@ -232,7 +233,7 @@ async fn place_in_region(
 ) -> anyhow::Result<()> {
     let region = network.topology.region_of(config.node_id).context("each node has a region")?;
     for listener in [&mut listeners.client, &mut listeners.peer] {
-        let public = std::mem::replace(listener, TcpListener::bind("127.0.0.1:0").await?);
+        let public = std::mem::replace(listener, TcpListener::bind(ports::free()?).await?);
         spawn(
             Scope::Shared("a proxy between regions"),
             network.clone().forward(public, listener.local_addr()?, region.clone()),
@@ -258,7 +259,8 @@ async fn start_all(
     let mut bound = Vec::new();
     let mut members = Vec::new();
     for i in 0..count {
-        let config = configure(args, i, folder)?;
+        let mut config = configure(args, i, folder)?;
+        ports::choose(&mut config)?;
         let listeners = Listeners::bind(&config)
             .await
             .map_err(|error| anyhow::anyhow!("{error}; choose other ports with --port"))?;
