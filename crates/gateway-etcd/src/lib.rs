@@ -43,6 +43,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_client::{Client, Keyspace, KeyspaceSpec, ShardOptions, Watch, WatchBuilder};
+use atoll_cluster::plan::can_split;
 use atoll_cluster::routing::as_follower_read;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_gateway::cut_off::{Awaited, cut_off};
@@ -228,6 +229,13 @@ impl Etcd {
             let text = format!("keyspace {name} has {count} shards, etcd's api needs one");
             return Err(Failure::new(Code::Unsupported, text));
         };
+        if name == self.keyspace
+            && can_split(name, info.keyspace.protocol)
+            && client.catalog().balance().keyspace(shard.keyspace).auto_split
+        {
+            // The balancer knows this from its settings. A rewind must find it in the catalog.
+            client.balance_keyspace(name, |policy| policy.auto_split = false).await?;
+        }
         // A new store has no leader at first.
         etcd_store::await_leader(&client.keyspace(name).with_timeout(TIMEOUT)).await?;
         let store = Arc::new(EtcdStore::new(self.ctx.clone(), shard.shard, shard.keyspace));

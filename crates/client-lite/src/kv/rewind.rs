@@ -20,6 +20,7 @@ use atoll_api::{
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId, Timestamp};
 use atoll_cluster::RequestBody;
+use atoll_cluster::plan::can_split;
 use atoll_cluster::quota::QuotaRequest;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -161,10 +162,12 @@ impl Keyspace {
             return Err(Failure::new(Code::PreconditionFailed, text));
         }
         let present = client.snapshot([name]).await?;
-        // Clients of etcd can use any keyspace with one shard. Their watchers resume after the
-        // revision of their last event, and would miss its others.
-        let batch_keys_max = if present.parts().count() == 1 { 1 } else { KEYS_MAX };
         let id = keyspace.id().await?;
+        // A store of etcd's API keeps its one shard. The watchers of Kubernetes resume after the
+        // revision of their last event, and would miss its others.
+        let may_split = can_split(name, keyspace.protocol().await?)
+            && client.catalog().balance().keyspace(id).auto_split;
+        let batch_keys_max = if present.parts().count() == 1 && !may_split { 1 } else { KEYS_MAX };
         // The snapshots were taken by name.
         if client.keyspace(name).known_id() != Some(id) {
             return Err(crate::rpc::map::replaced(name));
@@ -206,7 +209,7 @@ impl Rewind {
     }
 
     /// Writes the old values. That is one transaction for up to 256 keys and 1 MiB in 64 shards, but
-    /// one for each key in a keyspace with one shard, which clients of etcd may watch. A key
+    /// one for each key in a keyspace that keeps one shard, as a store of etcd's API does. A key
     /// that was written since the rewind was planned keeps that write. Streams, locks and leases do
     /// not change.
     ///

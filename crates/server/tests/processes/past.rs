@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{Client, Code, KeyValue, Keys, Keyspace, PutOp, rfc3339};
+use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
 use atoll_transport::stub::v1::snapshots_client::SnapshotsClient;
+use atoll_wire::etcd::etcdserverpb as etcd;
 use atoll_wire::v1 as pb;
 use futures_util::future::{join, join_all};
 
@@ -244,7 +246,6 @@ async fn rewind_keeps_later_writes_leases_and_expiry_times() {
     let (time, expires_at) = (time_of(&keyspace, "ttl").await, expiry().await);
     keyspace.delete_in_batches(Keys::all()).await.unwrap();
     keyspace.put_with(on_lease("leased")).await.unwrap();
-    // With several shards, a rewind writes many keys in one transaction.
     keyspace.client().split("default", "z").await.unwrap();
 
     let rewind = keyspace.rewind(Keys::all(), time).await.unwrap();
@@ -260,9 +261,19 @@ async fn rewind_keeps_later_writes_leases_and_expiry_times() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rewind_gives_each_key_a_revision_in_any_keyspace_that_etcd_can_use() {
-    let cluster = Cluster::start(1, &["--lanes=1"]).await;
+async fn rewind_gives_each_key_a_revision_once_etcd_has_used_its_keyspace() {
+    let cluster = Cluster::start(1, &["--lanes=1", "--etcd-keyspace=default"]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
+    keyspace.batch().put("a", "1").put("b", "1").commit().await.unwrap();
+    let time = time_of(&keyspace, "b").await;
+    keyspace.delete_in_batches(Keys::all()).await.unwrap();
+    let report = keyspace.rewind(Keys::all(), time).await.unwrap().apply().await.unwrap();
+    assert_eq!((report.restored, report.is_divided), (2, false));
+    keyspace.delete_in_batches(Keys::all()).await.unwrap();
+
+    let get = etcd::RangeRequest { key: "a".into(), ..Default::default() };
+    KvClient::new(crate::grpc_fields::channel(&cluster)).range(get).await.unwrap();
+    keyspace.client().newest_catalog().await.unwrap();
     let many = (0..10_300).fold(keyspace.batch(), |batch, n| batch.put(format!("{n}"), "1"));
     many.commit().await.unwrap();
     keyspace.put("last", "1").await.unwrap();
