@@ -127,7 +127,7 @@ impl Keyspace {
     fn put_many(&self, pairs: Vec<(Data, Data)>) -> PyResult<Call> {
         self.0.call(|it| async move {
             let batch = pairs.into_iter().fold(it.batch(), |all, (key, value)| all.put(key, value));
-            batch.commit().await.map(drop)
+            batch.commit().await.map(|it| it.parts)
         })
     }
 

@@ -72,12 +72,13 @@ class Keyspace:
         """
         return run(self._native.increment((key, amount, min, max, ttl)))
 
-    def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
-        """Sets many keys. Up to 512 keys and 1 MiB in 64 shards are one transaction; a larger call may fail in part.
+    def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> int:
+        """Sets many keys, and returns the number of transactions that this took.
 
+        Up to 512 keys and 1 MiB in 64 shards are one transaction; a larger call may fail in part.
         `pairs` is a dict, a pandas Series with the keys as its index, or (key, value) pairs.
         """
-        run(self._native.put_many(list(_pairs(pairs))))
+        return run(self._native.put_many(list(_pairs(pairs))))
 
     def delete(self, key: Data) -> bool:
         """Deletes a key, and returns whether it existed."""

@@ -31,7 +31,7 @@ pub(crate) async fn keyspace(ks: &Keyspace, call: &Call) -> Outcome {
         },
         "put_many" => {
             let batch = ks.batch().with(call.pairs("0"), |it, (key, value)| it.put(key, value));
-            none(batch.commit().await)?
+            batch.commit().await?.parts.into()
         }
         "increment" if call.has_no_options() => ks.increment(key, amount).await?.into(),
         "increment" => ks.increment_with(increment(call, "0", "1")).await?.into(),
