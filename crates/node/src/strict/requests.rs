@@ -477,7 +477,7 @@ impl Replica {
     /// Whether a guard belongs to a session that waits for its end (TIMER-6).
     fn is_session_ending(&self, guards: &[Guard], now: Time) -> bool {
         let mut sessions = guards.iter().filter_map(|it| self.state_machine()?.session_of(it));
-        sessions.any(|id| self.timers.is_ending(id, now))
+        sessions.any(|id| self.timers.is_ending(id, now)) && !injected_bug!(EndingSessionProlonged)
     }
 
     /// Checks that the shard holds the command's keys, and the sizes of keys and values.

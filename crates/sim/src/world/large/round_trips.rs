@@ -4,6 +4,7 @@
 //! product's policies.
 
 mod caller;
+mod ending_session;
 
 use std::time::Duration;
 
