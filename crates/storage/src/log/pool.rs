@@ -119,6 +119,13 @@ impl SegmentPool {
         self.disk.sync_dir(&self.dir).map_err(sync_error(&self.dir))
     }
 
+    /// Removes segment `number`, so that no spare has its bytes.
+    pub(crate) fn delete(&mut self, number: u64) -> Result<(), LogError> {
+        let path = segment_path(&self.dir, number);
+        self.disk.remove(&path).map_err(io_error("remove", &path))?;
+        self.disk.sync_dir(&self.dir).map_err(sync_error(&self.dir))
+    }
+
     /// The number of spares beyond the wanted ones.
     pub(crate) fn surplus(&self) -> usize {
         self.spares.len().saturating_sub(self.spares_max)

@@ -1,5 +1,6 @@
 //! The log writer: encodes batches into frames and makes them durable.
 
+mod erase;
 mod rewrite;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -66,6 +67,8 @@ pub struct LogWriter {
     /// The end of the bytes that a failed write may have left after the tail.
     remnants_end: Option<u32>,
     rewrite: rewrite::Rewrite,
+    /// The segments before this one are being erased.
+    erased_until: Option<u64>,
     is_poisoned: bool,
     buffer: Vec<u8>,
 }
@@ -104,6 +107,7 @@ impl LogWriter {
             excess_taken: 0,
             remnants_end: None,
             rewrite: rewrite::Rewrite::default(),
+            erased_until: None,
             is_poisoned: false,
             buffer: Vec::new(),
         };
@@ -256,7 +260,8 @@ impl LogWriter {
         let mut written = WrittenAt::default();
         let given = || batches.iter().flat_map(|batch| &batch.records);
         let bytes = given().map(LogRecord::stored_bytes).sum();
-        if bytes > 0 {
+        // A copy would carry the bytes that are being erased into a later segment.
+        if bytes > 0 && self.erased_until.is_none() {
             self.rewrite_some(bytes, &mut written)?;
         }
         let own = self.own_records();
@@ -563,7 +568,10 @@ impl LogWriter {
             if is_needed {
                 return Ok(());
             }
-            self.pool.recycle(oldest)?;
+            match self.erased_until {
+                Some(_) => self.pool.delete(oldest)?,
+                None => self.pool.recycle(oldest)?,
+            }
             // Until now, the reader of a copied entry could have opened it again.
             self.files.close(oldest);
             self.segments.pop_front();

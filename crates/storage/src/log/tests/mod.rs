@@ -1,5 +1,6 @@
 //! The log against its format document, against faults, and against a model.
 
+mod erase;
 mod faults;
 mod golden;
 mod model;
