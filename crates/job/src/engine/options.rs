@@ -42,6 +42,10 @@ pub(crate) struct InputOptions {
     pub(crate) is_summed: bool,
     /// What backslashes mean in the lines of the job.
     pub(crate) backslashes: Backslashes,
+    /// Whether the job goes on with input that it seems to misread.
+    pub(crate) is_taken_as_is: bool,
+    /// Whether several lines of an output keyspace may have one key.
+    pub(crate) last_wins: bool,
     /// Serves `s3://`.
     pub(crate) store: Option<Arc<dyn ObjectStore>>,
 }
@@ -118,11 +122,15 @@ impl Options {
                 let (name, value) = pair.ok_or("expected NAME=VALUE")?;
                 commands.variables.push((name.to_owned(), value.to_owned()));
             }
-            "clean-env" | "reduce-tab" | "escapes" | "plain" if !value.is_empty() => {
+            "clean-env" | "reduce-tab" | "escapes" | "plain" | "as-is" | "last-wins"
+                if !value.is_empty() =>
+            {
                 return Err("it takes no value".into());
             }
             "clean-env" => commands.inherited.push(BASIC_VARIABLES.map(str::to_owned).into()),
             "reduce-tab" => commands.always_tab = true,
+            "as-is" => input.is_taken_as_is = true,
+            "last-wins" => input.last_wins = true,
             // The client that submits a job sets `plain`, unless the job has `escapes`.
             "escapes" => {}
             "plain" => input.backslashes = Backslashes::Plain,

@@ -161,7 +161,7 @@ impl Attempt<'_> {
             let mut reader = self.open(range, folder, skipped)?;
             if range.bytes.contains(&0) && !self.functions.input.has_records() {
                 let start = reader.peek()?;
-                self.functions.check_lines(&range.file, start, &mut self.progress.warnings());
+                self.functions.check_lines(&range.file, start)?;
             }
             map(&self.source(range, folder), &mut reader)?;
         }
@@ -278,7 +278,13 @@ impl Attempt<'_> {
         let mut pairs = self.merge(results, keys)?;
         let mut output = Output::create(part)?;
         if let Some(reduce) = &self.functions.reduce {
-            reduce.run(&mut pairs, &mut output, &self.environment(), self.progress)?;
+            let environment = self.environment();
+            reduce.run(
+                &mut pairs,
+                &mut output,
+                (&environment, &self.functions.input),
+                self.progress,
+            )?;
         }
         output.finish()
     }

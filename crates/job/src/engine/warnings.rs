@@ -9,7 +9,8 @@ use super::decimal::Decimal;
 use super::function::{Functions, Map};
 use super::input::{Content, InputFile};
 use super::input_warnings::InputWarnings;
-use crate::Job;
+use super::options::InputOptions;
+use crate::{Job, JobError};
 
 /// Files of each input, and bytes and lines of each file, that are looked at.
 const FILES: usize = 4;
@@ -17,8 +18,9 @@ const BYTES: u64 = 64 << 10;
 const LINES: usize = 20;
 
 impl Job {
-    /// What the user should know before the job runs, such as that a table will be read as plain
-    /// lines. Looks at the start of the first files of each input; running reports any errors.
+    /// What the user should know before the job runs. If a table would be read as plain lines, the
+    /// job fails unless it has the option `as-is`. Looks at the start of the first files of each
+    /// input; running reports any errors.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         self.functions().map(|functions| functions.warnings(self)).unwrap_or_default()
@@ -29,10 +31,27 @@ impl Functions {
     /// As [`Job::warnings`], also for objects.
     #[must_use]
     pub fn warnings(&self, job: &Job) -> Vec<String> {
+        self.first_warnings(job).into_iter().map(|(_, text)| text).collect()
+    }
+
+    /// Fails as the tasks would for the first files, but before the job is submitted.
+    ///
+    /// # Errors
+    /// [`JobError::Refused`] if the job seems to misread its input, and lacks the option `as-is`.
+    pub fn check_input(&self, job: &Job) -> Result<(), JobError> {
+        let first = self.first_warnings(job).into_iter().find(|(is_misread, _)| *is_misread);
+        first.map_or(Ok(()), |(_, text)| {
+            self.input.allow_misreading(&text).map_err(JobError::Refused)
+        })
+    }
+
+    /// Each text comes with whether the file seems to be misread.
+    fn first_warnings(&self, job: &Job) -> Vec<(bool, String)> {
         let Ok(files) = self.input_files(job) else { return Vec::new() };
         let warnings = |file: &InputFile| {
             let mut all = InputWarnings::default();
             let content = Content::open(&job.folder, file, &self.input).ok()?;
+            let mut is_misread = false;
             if let Content::Records(mut records) = content {
                 // Reading adds the notes on the first records.
                 let _ = std::io::copy(&mut records.by_ref().take(BYTES), &mut std::io::sink());
@@ -40,9 +59,11 @@ impl Functions {
             } else {
                 let mut start = Vec::new();
                 content.into_reader(file.len).ok()?.take(BYTES).read_to_end(&mut start).ok()?;
-                self.check_lines(file, &start, &mut all);
+                let (topic, text) = self.misreading(file, &start)?;
+                all.add(topic, &text);
+                is_misread = true;
             }
-            let texts: Vec<String> = all.iter().map(|(_, text)| text.to_owned()).collect();
+            let texts = Vec::from_iter(all.iter().map(|(_, text)| (is_misread, text.to_owned())));
             Some(texts).filter(|texts| !texts.is_empty())
         };
         let inputs = files.chunk_by(|a, b| a.input == b.input).take(FILES);
@@ -50,10 +71,21 @@ impl Functions {
     }
 
     /// Checks a file that is read as lines and begins with these bytes.
-    pub(super) fn check_lines(&self, file: &InputFile, start: &[u8], all: &mut InputWarnings) {
-        if let Some((topic, text)) = about(start.get(..BYTES as usize).unwrap_or(start), self) {
-            all.add(topic, &format!("{} {text}", file.name));
-        }
+    pub(super) fn check_lines(&self, file: &InputFile, start: &[u8]) -> Result<(), JobError> {
+        let Some((_, text)) = self.misreading(file, start) else { return Ok(()) };
+        self.input.allow_misreading(&text).map_err(JobError::Function)
+    }
+
+    fn misreading(&self, file: &InputFile, start: &[u8]) -> Option<(&'static str, String)> {
+        let (topic, text) = about(start.get(..BYTES as usize).unwrap_or(start), self)?;
+        Some((topic, format!("{} {text}", file.name)))
+    }
+}
+
+impl InputOptions {
+    /// Fails with this reason for doubt, unless the user has chosen to go on.
+    pub(crate) fn allow_misreading(&self, why: &str) -> Result<(), String> {
+        if self.is_taken_as_is { Ok(()) } else { Err(format!("{why}; --as-is goes on anyway")) }
     }
 }
 

@@ -56,7 +56,7 @@ fn every_built_in_job_equals_the_sequential_program() {
     for name in
         ["wordcount", "index", "sort", "count", "distinct", "top:7", "grep:(?-u)[\\x80-\\xff]o"]
     {
-        let job = Job::new(name).folder(dir.path()).input("*");
+        let job = Job::new(name).folder(dir.path()).input("*").option("as-is", "");
         assert_same(&job);
         if !name.starts_with("top") {
             assert_same(&job.clone().parts(5));
@@ -65,7 +65,7 @@ fn every_built_in_job_equals_the_sequential_program() {
     }
     assert_same(&Job::new("sum").folder(dir.path()).input("e-skewed").parts(3));
     let join = Job::new("join").folder(dir.path()).input("d-crlf").input("e-skewed");
-    assert_same(&join);
+    assert_same(&join.option("as-is", ""));
     assert_same(&Job::new("join").folder(dir.path()).input("e-skewed").input("e-skewed").parts(2));
 }
 
@@ -202,9 +202,12 @@ fn wasm_job(folder: &Path, code: &str, reduce: Option<&str>) -> Job {
 fn wasm_functions_equal_the_built_in_ones() {
     let dir = tempfile::tempdir().unwrap();
     awkward(dir.path());
-    let job = |reduce| wasm_job(dir.path(), include_str!("../../examples/words.wat"), reduce);
+    let job = |reduce| {
+        wasm_job(dir.path(), include_str!("../../examples/words.wat"), reduce).option("as-is", "")
+    };
     for (reduce, built_in) in [("sum", "sum"), ("f.wat", "cat")] {
         let built_in = Job::programs("words", Some(built_in)).folder(dir.path()).input("*");
+        let built_in = built_in.option("as-is", "");
         let job = job(Some(reduce)).whole_files();
         assert!(run(&job, false).unwrap() == run(&built_in, true).unwrap(), "{reduce}");
         assert_same(&job);

@@ -230,7 +230,7 @@ fn warnings_of_tasks(dir: &TempDir, job: Job) -> Vec<String> {
 }
 
 #[test]
-fn join_warns_if_it_has_matched_empty_keys() {
+fn join_matches_empty_keys_only_if_told_to() {
     let dir = folder(&[
         ("left", b"{\"key\":null,\"value\":1}\n{\"key\":null,\"value\":2}\n"),
         ("empty", b"{\"key\":\"\",\"value\":2}\n"),
@@ -238,25 +238,23 @@ fn join_warns_if_it_has_matched_empty_keys() {
         ("in", b"{\"key\":\"k\",\"value\":4}\n{\"key\":null,\"value\":5}\n{\"key\":\"\",\"value\":6}\n"),
     ]);
     let join = |first| Job::new("join").option("format", "jsonl").input(first);
-    for (first, keys, lines) in [("left", "null keys", "2 such"), ("empty", "empty keys", "1 such")]
-    {
-        let [warning] = &warnings_of_tasks(&dir, join(first))[..] else { panic!("{first}") };
-        assert!(warning.contains(keys) && warning.contains(lines), "{warning}");
+    for (first, keys, lines) in [("left", "null keys", 2), ("empty", "empty keys", 1)] {
+        assert_fails(run(&dir, join(first).input("in")), keys);
+        let joined = run(&dir, join(first).input("in").option("as-is", "")).unwrap();
+        assert_eq!(joined.lines().count(), lines);
     }
     assert_eq!(warnings_of_tasks(&dir, join("named")), [""; 0]);
 }
 
 #[test]
-fn tasks_warn_once_about_each_later_file() {
+fn tasks_fail_for_a_later_file_that_they_would_misread() {
     let (text, binary) = (&b"a\t1\n"[..], b"\x01\0\xfe\n".repeat(1_000));
     let good = ["in/1", "in/2", "in/3", "in/4"].map(|name| (name, text));
-    let dir = folder(&[&good[..], &[("in/5", &binary), ("in/6", b"a,1\nb,2\n")]].concat());
-    let [binary, table] = &warnings_of_tasks(&dir, Job::new("count"))[..] else { panic!() };
-    assert!(binary.starts_with("in/5 seems to be binary"), "{binary}");
-    assert!(table.starts_with("in/6 seems to be a table"), "{table}");
-    // More lines than a log keeps.
-    let noisy = warnings_of_tasks(&dir, Job::programs("seq 500 >&2; wc -l", None));
-    assert_eq!(noisy, std::slice::from_ref(binary));
+    for (later, why) in [(&binary[..], "binary"), (b"a,1\nb,2\n", "a table")] {
+        let dir = folder(&[&good[..], &[("in/5", later)]].concat());
+        assert_fails(run(&dir, Job::new("count").input("in")), &format!("in/5 seems to be {why}"));
+        assert_eq!(warnings_of_tasks(&dir, Job::new("count").option("as-is", "")), [""; 0]);
+    }
 }
 
 #[test]
@@ -267,6 +265,9 @@ fn tasks_warn_about_a_record_at_the_end_of_a_table() {
     let [warning] = &warnings[..] else { panic!("{warnings:?}") };
     assert!(warning.starts_with("in/spark.csv: line 50002: "), "{warning}");
     assert!(warning.contains("--quotes backslash"), "{warning}");
+    // The tasks write more lines than a log keeps.
+    let noisy = Job::programs("cat >/dev/null; seq 500 >&2", None).option("key", "key");
+    assert_eq!(warnings_of_tasks(&dir, noisy), warnings);
 }
 
 #[test]

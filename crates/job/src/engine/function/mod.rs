@@ -220,6 +220,13 @@ impl Functions {
         [map, reduce, self.combiner.as_mut()].into_iter().flatten()
     }
 
+    /// True if the job has the option `last-wins`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn allows_repeated_keys(&self) -> bool {
+        self.input.last_wins
+    }
+
     /// True if tasks start processes.
     #[must_use]
     pub fn runs_commands(&self) -> bool {

@@ -11,6 +11,7 @@ use super::program::Feed;
 use crate::JobError;
 use crate::engine::decimal::{DIGITS_MAX, Decimal};
 use crate::engine::merge::Merge;
+use crate::engine::options::InputOptions;
 use crate::engine::output::Output;
 use crate::engine::progress::Progress;
 
@@ -23,7 +24,7 @@ impl Reduce {
         &self,
         pairs: &mut Merge<'_>,
         out: &mut Output,
-        environment: &[(&'static str, String)],
+        (environment, input): (&[(&'static str, String)], &InputOptions),
         progress: &Progress,
     ) -> Result<(), JobError> {
         match self {
@@ -39,7 +40,7 @@ impl Reduce {
                 Ok(())
             }
             Self::Files => files(pairs, out),
-            Self::Join => join(pairs, out, progress),
+            Self::Join => join(pairs, out, input),
             Self::Program(program) => {
                 let feed = |feed: &mut Feed<'_>| feed.pairs(pairs);
                 program.run(environment, progress, feed, |mut stdout| {
@@ -143,19 +144,24 @@ fn files(pairs: &mut Merge<'_>, out: &mut Output) -> Result<(), JobError> {
 }
 
 /// `key TAB first value TAB second value` for every pair of values with the same key.
-fn join(pairs: &mut Merge<'_>, out: &mut Output, progress: &Progress) -> Result<(), JobError> {
+fn join(pairs: &mut Merge<'_>, out: &mut Output, options: &InputOptions) -> Result<(), JobError> {
     let mut values = Values::new(pairs);
     let mut first: Vec<Vec<u8>> = Vec::new();
     while values.next_key()? {
         let key = values.key().to_vec();
         first.clear();
         let mut bytes = 0;
-        let mut matches = 0_u64;
         while let Some(value) = values.next_value()? {
             let (input, value) = value.split_first().unwrap_or((&0, &[]));
             if *input > 0 {
+                if !first.is_empty() && matches!(&key[..], b"" | b"null") {
+                    let which = if key.is_empty() { "empty" } else { "null" };
+                    let why = format!(
+                        "join would match the {which} keys of both inputs with each other, which SQL does not"
+                    );
+                    options.allow_misreading(&why).map_err(JobError::Function)?;
+                }
                 first.iter().try_for_each(|left| out.line(&[&key, left, value]))?;
-                matches += first.len() as u64;
                 continue;
             }
             bytes += value.len() + size_of::<Vec<u8>>();
@@ -167,14 +173,6 @@ fn join(pairs: &mut Merge<'_>, out: &mut Output, progress: &Progress) -> Result<
                 )));
             }
             first.push(value.to_vec());
-        }
-        if matches > 0 && matches!(&key[..], b"" | b"null") {
-            let which = if key.is_empty() { "empty" } else { "null" };
-            let text = format!(
-                "join has matched the {which} keys of both inputs with each other, as it does \
-                 with any key; the output has {matches} such lines"
-            );
-            progress.warnings().add("empty keys", &text);
         }
     }
     Ok(())
