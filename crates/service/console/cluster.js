@@ -17,7 +17,7 @@ const ACTIONS = {
 };
 
 const cards = new Map();     // node: its card's elements
-const leaders = new Map();   // shard: { node, seenAt } or, without a leader, { since }
+const leaders = new Map();   // shard: { node, since, seenAt }; node 0 is no leader
 const revisions = new Map(); // shard: { revision, at, rate }
 let isDev = true;            // until /api/dev is not found
 let table = { nodes: [], shards: [] };
@@ -152,16 +152,13 @@ function leaderOf(replicas) {
 
 // Returns the text of an event if the shard has another leader than before.
 function follow(shard, leader) {
-  const before = leaders.get(shard);
-  if (!leader) {
-    if (!before || before.node) leaders.set(shard, { since: performance.now(), node: 0 });
-    return null;
-  }
-  const now = performance.now();
-  leaders.set(shard, { node: leader.node, seenAt: now });
-  if (!before || before.node === leader.node) return null;
-  // An election between two samples has only an upper bound.
-  const ms = before.node ? `at most ${Math.ceil(now - before.seenAt)}` : Math.round(now - before.since);
+  const [before, now] = [leaders.get(shard), performance.now()];
+  const since = before?.node === 0 ? before.since : now;
+  leaders.set(shard, { node: leader?.node ?? 0, since, seenAt: now });
+  if (!leader || !before || before.node === leader.node) return null;
+  // Between two samples, as while the tab is hidden, there is only an upper bound.
+  const isBound = before.node || now - before.seenAt > 2000;
+  const ms = `${isBound ? 'at most ' : ''}${Math.ceil(now - before.since)}`;
   return `shard ${shard}: node ${leader.node} leads in term ${leader.term}, after ${ms} ms without a leader`;
 }
 

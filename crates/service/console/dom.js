@@ -9,9 +9,30 @@ export function element(name, content = '', className = '') {
   return created;
 }
 
+// A # marks a column of numbers.
+for (const table of document.querySelectorAll('[data-titles]')) {
+  const head = (title) => element('th', title.replace('#', ''), title[0] === '#' && 'number');
+  table.createTHead().insertRow().append(...table.dataset.titles.split('|').map(head));
+}
+
 // Leaves equal text alone, so that screen readers don't announce it again.
 export function setText(id, text) {
   if (byId(id).textContent !== text) byId(id).textContent = text;
+}
+
+// Makes a button ask before it acts. A double click is no confirmation.
+export function confirming(button, label, act) {
+  const reset = () => { button.textContent = label; };
+  reset();
+  button.onblur = reset;
+  button.onclick = (event) => {
+    if (event.detail > 1) return;
+    button.focus(); // Safari does not focus a clicked button
+    if (button.textContent === label) return button.prepend('Confirm: ');
+    reset();
+    act();
+  };
+  return button;
 }
 
 export const cell = (content, className) => element('td', content ?? '', className);

@@ -2,11 +2,11 @@
 // changed since, the editor shows both values and the user decides.
 
 import { request } from './api.js';
-import { age, byId, cell, element, setText, showNext, showRows, size } from './dom.js';
+import { age, byId, cell, confirming, element, setText, showNext, showRows, size } from './dom.js';
 
 let list;            // { selection, signal, onError } of the open tab
 let revision = '0';  // of the key in the editor; 0 if it does not exist
-let isSaving = false;
+let opened = '';     // the editor's text before the user has typed
 
 export function keys(selection, signal, onError) {
   list = { selection, signal, onError };
@@ -34,6 +34,11 @@ function keyRow({ key, value, bytes, mod_revision }) {
 
 const read = (key) => request('key', { keyspace: list.selection.keyspace, key });
 
+const typed = () => `${byId('key').value} ${byId('value').value}`;
+const isSaving = () => byId('editor-form').inert;
+export const hasDraft = () => byId('editor').open && (isSaving() || typed() !== opened);
+const mayClose = () => !isSaving() && (!hasDraft() || confirm('Discard your changes?'));
+
 function edit(key, stored) {
   const isTooLarge = stored?.form === 'preview';
   setText('editor-title', stored ? 'Edit key' : 'New key');
@@ -46,6 +51,7 @@ function edit(key, stored) {
   byId('conflict').hidden = byId('versions').hidden = true;
   setText('versions-note', '');
   showStored(stored);
+  opened = typed();
   byId('editor').showModal();
   byId(stored ? 'value' : 'key').focus();
 }
@@ -55,17 +61,18 @@ function showStored(stored) {
   const lease = stored?.lease ? `, lease ${stored.lease}` : '';
   const ttl = Number.isInteger(stored?.ttl_ms) ? `, expires in ${age(stored.ttl_ms)}` : '';
   setText('key-facts', stored ? `${size(stored.bytes)}, version ${stored.version}, revision ${revision}${lease}${ttl}` : '');
-  setText('delete', 'Delete');
   byId('key').readOnly = Boolean(stored);
   byId('delete').hidden = !stored;
 }
 
 async function submit(change) {
-  if (isSaving) return;
-  isSaving = true;
-  const key = byId('key').value;
+  const [form, key] = [byId('editor-form'), byId('key').value];
+  // Text that is typed now would not be saved.
+  form.inert = true;
+  setText('editor-error', 'Saving…');
   try {
-    const saved = await request('edit', { keyspace: list.selection.keyspace, key, mod_revision: revision, change });
+    const saved = await request('edit', { keyspace: list.selection.keyspace, key, mod_revision: revision, change })
+      .finally(() => { form.inert = false; });
     byId('editor').close();
     await load(`${change === 'delete' ? 'Deleted' : 'Saved'} at revision ${saved.revision}.`);
     const buttons = [...byId('keys-rows').querySelectorAll('button')];
@@ -74,17 +81,21 @@ async function submit(change) {
     const isUnknown = error.may_have_happened || !error.status;
     setText('editor-error', error.message + (isUnknown ? '. The change may have been applied.' : ''));
     if (error.status === 409) await read(key).then(showConflict, list.onError);
-  } finally {
-    isSaving = false;
   }
 }
 
 function showConflict(stored) {
+  const why = revision === '0' ? 'this key exists' : `another client has ${stored ? 'written' : 'deleted'} this key`;
   showStored(stored);
-  setText('editor-error', `Not applied: another client has ${stored ? 'written' : 'deleted'} this key.`);
+  setText('editor-error', `Not applied: ${why}.`);
   setText('save', stored ? 'Overwrite' : 'Create');
   byId('conflict').hidden = !stored;
-  byId('stored').value = stored?.value ?? '';
+  // Both values need one form, or text that is copied between them would change.
+  const escape = (text) => text.replaceAll('\\', '\\\\');
+  const [isEscaped, wasEscaped] = [stored?.form === 'escaped', byId('escaped').checked];
+  if (isEscaped && !wasEscaped) byId('value').value = escape(byId('value').value);
+  byId('escaped').checked ||= isEscaped;
+  byId('stored').value = (wasEscaped && !isEscaped ? escape : String)(stored?.value ?? '');
   // Off the button, so that a second Enter does not overwrite.
   byId(stored ? 'stored' : 'value').focus();
 }
@@ -107,11 +118,11 @@ async function showVersions() {
 
 byId('show-versions').addEventListener('click', showVersions);
 byId('new-key').addEventListener('click', () => edit(list.selection.prefix, null));
-byId('cancel').addEventListener('click', () => byId('editor').close());
-byId('delete').addEventListener('click', () => {
-  if (byId('delete').textContent === 'Delete') setText('delete', 'Confirm delete');
-  else submit('delete');
-});
+byId('cancel').addEventListener('click', () => mayClose() && byId('editor').close());
+// Unlike the dialog's own `cancel` event, the key can always be stopped.
+addEventListener('keydown', (event) => event.key === 'Escape' && hasDraft() && !mayClose() && event.preventDefault());
+addEventListener('beforeunload', (event) => hasDraft() && event.preventDefault());
+confirming(byId('delete'), 'Delete', () => submit('delete'));
 byId('editor-form').addEventListener('submit', (event) => {
   event.preventDefault();
   submit({ [byId('escaped').checked ? 'escaped' : 'text']: byId('value').value });

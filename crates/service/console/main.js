@@ -4,7 +4,7 @@ import { activity } from './activity.js';
 import { repeat, request, stream } from './api.js';
 import { showCluster, showHealth } from './cluster.js';
 import { byId, element, setText, showNext } from './dom.js';
-import { keys } from './keys.js';
+import { hasDraft, keys } from './keys.js';
 import { jobs, locks, streams } from './lists.js';
 import { usage } from './usage.js';
 import { watch } from './watch.js';
@@ -15,13 +15,15 @@ const TABS = { cluster() {}, keys, watch, locks, streams, jobs, usage, activity 
 const SILENCE_MAX_MS = 10000;
 
 let silence;
+let author; // whose edit waits for the login
 let tab = 'cluster';
 let tabRequests = new AbortController();
 let connection = new AbortController();
 let keyspaces = [];
 let otherConsoles = [];
 
-function openTab() {
+function openTab(event) {
+  if (hasDraft() && !confirm('Discard your changes?')) return history.pushState(null, '', event.oldURL);
   tabRequests.abort();
   tabRequests = new AbortController();
   const [name, query] = location.hash.slice(1).split('?');
@@ -128,6 +130,7 @@ function showLogin() {
   if (!byId('login').hidden) return;
   connection.abort();
   tabRequests.abort();
+  author = hasDraft() && sessionStorage.user;
   sessionStorage.clear();
   byId('editor').close();
   byId('main').hidden = byId('logout').hidden = true;
@@ -143,7 +146,12 @@ async function logIn(event) {
     const { token } = await request('login', { user, password: byId('password').value });
     Object.assign(sessionStorage, { user, token });
     await chooseKeyspace();
-    location.reload();
+    if (user !== author) return location.reload();
+    event.target.reset();
+    byId('login').hidden = true;
+    byId('main').hidden = false;
+    start();
+    byId('editor').showModal();
   } catch (error) {
     setText('login-error', error.message);
     byId('password').select();
@@ -159,19 +167,27 @@ async function chooseKeyspace() {
   if (first && !names.includes('default')) sessionStorage.keyspace = first;
 }
 
-function logOut() {
+async function logOut() {
+  await request('logout', {}).catch((error) => error.status === 401 || alert(`The login is still valid: ${error.message}`));
   sessionStorage.clear();
   location.reload();
+}
+
+function start() {
+  byId('logout').hidden = !sessionStorage.token;
+  setText('logout', `Log out ${sessionStorage.user ?? ''}`);
+  openTab();
+  connect();
 }
 
 addEventListener('hashchange', openTab);
 addEventListener('unauthenticated', showLogin);
 document.addEventListener('visibilitychange', connect);
 byId('filter').addEventListener('submit', applyFilter);
-byId('keyspace').addEventListener('change', applyFilter);
+byId('keyspace').addEventListener('change', (event) => {
+  byId('prefix').value = sessionStorage[`in ${event.target.value}`] ?? '';
+  applyFilter(event);
+});
 byId('login').addEventListener('submit', logIn);
 byId('logout').addEventListener('click', logOut);
-byId('logout').hidden = !sessionStorage.token;
-setText('logout', `Log out ${sessionStorage.user ?? ''}`);
-openTab();
-connect();
+start();

@@ -1,7 +1,7 @@
 // The messages or the dead letters of one stream: #streams?keyspace=orders&stream=mail.dead
 
 import { request } from './api.js';
-import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
+import { byId, cell, confirming, element, setText, showNext, showRows, size } from './dom.js';
 
 let view; // { selection, signal, onError } of the open stream
 
@@ -26,7 +26,6 @@ export function messages(selection, signal, onError) {
 async function load(notice = '') {
   const { selection, signal, onError, home } = view;
   const isDead = home !== selection.stream;
-  setText('redrive', 'Redrive all');
   try {
     const { rows, next, last, dead } = await request('messages', selection, signal);
     showRows('messages', rows.map(messageRow));
@@ -48,9 +47,7 @@ function messageRow({ offset, partition, time, subject, key, headers, header_cou
   ];
 }
 
-async function redrive(event) {
-  if (event.detail > 1) return; // a double click is no confirmation
-  if (byId('redrive').textContent === 'Redrive all') return setText('redrive', 'Confirm redrive');
+async function redrive() {
   const { selection: { keyspace }, signal, onError, home } = view;
   byId('redrive').hidden = true;
   byId('other-messages').focus();
@@ -66,4 +63,4 @@ async function redrive(event) {
   }
 }
 
-byId('redrive').addEventListener('click', redrive);
+confirming(byId('redrive'), 'Redrive all', redrive);

@@ -1,7 +1,7 @@
 // The jobs or the schedules of a stream: #streams?stream=mail&show=dead
 
 import { request } from './api.js';
-import { byId, cell, element, setText, showNext, showRows } from './dom.js';
+import { byId, cell, confirming, element, setText, showNext, showRows } from './dom.js';
 import { address, link } from './messages.js';
 
 export function queue(selection, signal, onError) {
@@ -30,22 +30,13 @@ export function queue(selection, signal, onError) {
     setText('notice', rows.length ? '' : 'This page is empty.');
   }
 
-  function button([label, action]) {
-    const it = element('button', label);
-    it.onblur = () => { it.textContent = label; };
-    it.onclick = (event) => {
-      if (event.detail > 1) return;
-      it.focus(); // Safari does not focus a clicked button
-      if (it.textContent === label) return it.prepend('Confirm: ');
-      it.textContent = label;
-      byId('queue-name').focus(); // The button's row may go.
-      scrollTo(0, 0);
-      setText('queue-result', '');
-      setText('error', '');
-      request('queue-action', { ...selection, action }).then(load).catch(fail);
-    };
-    return it;
-  }
+  const button = ([label, action]) => confirming(element('button'), label, () => {
+    byId('queue-name').focus(); // The button's row may go.
+    scrollTo(0, 0);
+    setText('queue-result', '');
+    setText('error', '');
+    request('queue-action', { ...selection, action }).then(load).catch(fail);
+  });
 
   load().catch(fail);
 }
