@@ -386,11 +386,12 @@ impl Stream {
         self.0.call(|it| async move { it.redrive(limit).await })
     }
 
-    fn read(&self, start: Option<Start>, follow: bool) -> PyResult<Cursor> {
+    fn read(&self, start: Option<Start>, follow: bool, skip_removed: bool) -> PyResult<Cursor> {
         let read = set(self.0.get()?.read(), start, |it, start| match start {
             Start::Offset(offset) => it.from(offset),
             Start::Position(position) => it.resume(position),
         });
+        let read = if skip_removed { read.skip_removed() } else { read };
         let read = if follow { read.follow() } else { read };
         Ok(Cursor::new(&self.0, Source::Messages(read.start())))
     }

@@ -13,7 +13,7 @@ use anyhow::Result;
 use crate::cargo::target_folder;
 
 /// Names the folder of a report that the caller of `cargo x` prints.
-pub(crate) const VARIABLE: &str = "ATOLL_REPORT";
+pub(crate) const VARIABLE: &str = "ATOLL_TEST_REPORT";
 const STEPS_FILE: &str = "steps.txt";
 const NOTICES_FILE: &str = "notices.txt";
 const SLOWEST_SHOWN: usize = 20;

@@ -182,6 +182,10 @@ refusals! {
     StreamBlocked { stream: &'a str, offset: u64 } = Overloaded,
         "stream {stream} is full: more would remove message {offset} before it is acknowledged"
         => "stream_full";
+    /// The stream is at its default limit, and consumers lack its oldest message.
+    StreamUnread { stream: &'a str, limit: u64, consumers: &'a str } = Overloaded,
+        "stream {stream} is full at its default limit of {limit} bytes: choose another limit, or run or delete the consumers that lack its oldest message: {consumers}"
+        => "stream_full";
     /// The delivery of an ack or nak has ended.
     MessageLost { offset: u64, stream: &'a str, token: u64 } = PreconditionFailed,
         "message {offset} of {stream} is not held with token {token}" => "message_lost";

@@ -54,6 +54,9 @@ pub struct Manifest {
     pub keyspaces: Vec<SavedKeyspace>,
     /// The file with users and roles.
     pub users: Option<DataFile>,
+    /// Whether the cluster enforced its users. Versions before 0.6 did not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enforces_users: Option<bool>,
     /// What a backup from data folders lacks, or may lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -398,11 +398,19 @@ features! {
         Barriers = "barriers",
         /// A commit under an id of its caller stores its results for a repeat.
         StoredCommitResults = "stored results of commits",
+        /// A user needs a permission for every subject, unless it has the role of older users.
+        ClosedSubjects = "users without open subjects",
+        /// A user's record lists the logins that have ended.
+        Logouts = "logouts",
+        /// Without TLS, a node joins a cluster with users only if `root` has admitted it.
+        Admissions = "admissions of nodes",
 
         /// The command that switches a shard to the rules of this format, such as those below.
         Format8Rules = "upgrades by a leader",
         /// A shard accepts only the guards of its own locks, and so needs no fencing marks.
         OwnGuardsOnly = "guards without fencing marks",
+        /// The default limit of a stream's bytes removes no message that a consumer lacks.
+        UnreadMessagesKept = "streams that keep unread messages",
     }
 }
 

@@ -207,6 +207,8 @@ bugs! {
     SyncSkipped,
     /// A quorum read returns before a majority has what it read.
     ReadNotHeld,
+    /// Subjects are revoked although their user keeps them through a stream.
+    RevocationOutlived,
     /// Guarded writes are prepared although their session should end.
     EndingSessionProlonged,
     /// A leaderless request with the default copies waits for no other replica.

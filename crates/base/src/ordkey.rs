@@ -160,6 +160,13 @@ pub fn successor(key: &[u8]) -> Bytes {
     next.into()
 }
 
+/// The shortest prefix of `key` that sorts after `before`, which must be the smaller one.
+#[must_use]
+pub fn separator(before: &[u8], key: &[u8]) -> Bytes {
+    let common = before.iter().zip(key).take_while(|(a, b)| a == b).count();
+    Bytes::copy_from_slice(&key[..key.len().min(common + 1)])
+}
+
 /// The smallest key greater than every key that starts with `prefix`, or `None` when there is none
 /// (the prefix is empty or all `ff`).
 #[must_use]

@@ -11,10 +11,21 @@ const PRIVATE_KEY_MARKS: [&str; 2] = ["AGE-SECRET-KEY-", "PRIVATE KEY-----"];
 const PARAMETER_MARKS: [&str; 7] =
     ["SECRET", "PASSWORD", "TOKEN", "SIGNATURE", "CREDENTIAL", "ACCESS_KEY", "ACCESSKEY"];
 
+const KEY_PREFIX_BYTES_MAX: usize = 16;
+
 const PRIVATE_KEY: &str = "this is a private key; give the name of its file, or its public key";
 const URL_WITH_KEY: &str =
     "a URL must not contain a key or a password; S3's keys are read from the AWS_* variables";
 const ADDRESS_WITH_USER: &str = "an address must not contain a user or a password";
+
+/// Returns what logs and traces show of a key, which may be a secret such as a session's token: the
+/// part up to its first `/` or `:`, if that is short.
+#[must_use]
+pub fn key_prefix(key: &[u8]) -> String {
+    let is_separator = |at: &usize| b"/:".contains(&key[*at]);
+    let length = (1..key.len().min(KEY_PREFIX_BYTES_MAX)).find(is_separator).map_or(0, |at| at + 1);
+    format!("{}{}", key[..length].escape_ascii(), if length < key.len() { "..." } else { "" })
+}
 
 /// Checks a path, a URL, or a message that may quote one.
 ///
@@ -61,6 +72,14 @@ fn has_secret_parameter(url: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn logs_show_only_the_first_part_of_a_key() {
+        let keys =
+            ["session/token", "/registry/pods/a", "token", "order/", "0123456789abcdef/name", ""];
+        let shown = ["session/...", "/registry/...", "...", "order/", "...", ""];
+        assert_eq!(keys.map(|it| key_prefix(it.as_bytes())), shown);
+    }
 
     #[test]
     fn secrets_are_refused_and_not_repeated() {

@@ -73,6 +73,17 @@ enum ClusterCommand {
         #[arg(long, value_name = "NODE")]
         to: u64,
     },
+    /// Let a node without a certificate join a cluster that enforces users
+    Admit {
+        #[command(flatten)]
+        connect: ConnectArgs,
+        /// Id of the new node
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        node: u64,
+        /// Take the admission back
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Add a joined node as a member of all shards, or of one
     Add {
         #[command(flatten)]
@@ -152,6 +163,11 @@ impl ClusterArgs {
                 client.transfer_leader(ShardId(shard), NodeId(to)).await?;
                 let text = format!("shard {shard} is led by node {to}");
                 connect.output.print_or_note(json!({ "shard": shard, "to": to }), text)?;
+            }
+            ClusterCommand::Admit { connect, node, cancel } => {
+                connect.client().await?.admit_node(NodeId(node), !cancel).await?;
+                let text = format!("node {node} may {}join", if cancel { "not " } else { "" });
+                connect.output.print_or_note(json!({ "node": node, "admitted": !cancel }), text)?;
             }
             ClusterCommand::Add { change, learner, witness } => {
                 let joining = match (learner, witness) {

@@ -9,6 +9,19 @@ pub(crate) fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
+/// The rule for a command that removes data which it does not name: it asks on a terminal, and
+/// needs `--yes` elsewhere.
+///
+/// # Errors
+/// Fails without the user's consent.
+pub(crate) fn confirm_removal(what: &str, yes: bool) -> Result<(), Problem> {
+    match yes {
+        true => Ok(()),
+        false if has_terminal() => confirm(&format!("Remove {what}")),
+        false => Err(Problem::usage(format!("this removes {what}: use --yes to confirm"))),
+    }
+}
+
 /// Prompts for confirmation of `what`.
 ///
 /// # Errors

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_client::{
-    Bytes, Code, Consumer, DUE_HEADER, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX, SCHEDULE_HEADER,
+    Bytes, Code, Consumer, DUE_HEADER, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX, Retention,
+    SCHEDULE_HEADER,
 };
 use clap::Args;
 use rustix::process::Signal;
@@ -61,7 +62,7 @@ pub(super) struct ConsumeArgs {
     #[arg(long, value_name = "TIME", value_parser = quantity::time)]
     hold: Option<Duration>,
     /// Start offset of a new consumer, or a position that stream read has printed [default: the
-    /// start of a work stream, otherwise the end]
+    /// first message, but the end of a plain stream if there is no command]
     #[arg(long, value_name = "OFFSET", value_parser = Start::parse)]
     from: Option<Start>,
     /// Time without a keepalive until this worker's messages are redelivered, at least 2s
@@ -80,6 +81,9 @@ pub(super) struct ConsumeArgs {
     /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<u64>,
+    /// Print and acknowledge the jobs of a work stream, which removes them, without a command
+    #[arg(long, conflicts_with = "command")]
+    ack: bool,
     /// Command to run for each message [default: print and acknowledge the message]
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -87,7 +91,21 @@ pub(super) struct ConsumeArgs {
 
 impl ConsumeArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
+        // That is what `-- $HANDLER` becomes if the variable is empty.
+        if self.command.is_empty() && std::env::args_os().any(|it| it == "--") {
+            return Err(Problem::usage("no command follows --"));
+        }
         let stream = stay_with(&self.at.stream().await?).await?;
+        if self.command.is_empty()
+            && !self.ack
+            && self.limit != Some(0)
+            && stream.counts().await?.0.info.options.retention == Retention::Work
+        {
+            return Err(Problem::usage(
+                "a work stream removes what is acknowledged: give a command after --, or --ack to print \
+                 and remove the jobs; atoll stream read only prints them",
+            ));
+        }
         let client = self.at.data.keyspace().await?.client().clone();
         let ended = self.consume(&stream).await;
         client.close().await;
@@ -113,7 +131,9 @@ impl ConsumeArgs {
         consumer = match self.from.clone() {
             Some(Start::Offset(offset)) => consumer.from(offset),
             Some(Start::Position(position)) => consumer.from_position(position),
-            None => consumer,
+            None if self.command.is_empty() => consumer,
+            // As a runner does, it begins with the jobs that wait.
+            None => consumer.from(1),
         };
         let mut worker = consumer.start().await?;
         let runner = Arc::new(Runner {

@@ -14,7 +14,7 @@ use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
 
-use super::confirm::{confirm, has_terminal};
+use super::confirm::confirm_removal;
 use super::connect::Intent;
 use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
@@ -327,7 +327,7 @@ pub struct DeleteArgs {
     range: RangeArgs,
     #[command(flatten)]
     guards: GuardArgs,
-    /// Delete all keys in the keyspace; prompts for confirmation on a terminal
+    /// Delete all keys in the keyspace
     #[arg(long, conflicts_with_all = ["key", "prefix", "from", "to"])]
     all: bool,
     /// Skip the confirmation prompt
@@ -352,8 +352,8 @@ impl DeleteArgs {
             }
         };
         let keyspace = self.guards.over(self.kv.keyspace(Intent::Change).await?).await?;
-        if self.all && !self.yes && has_terminal() {
-            confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
+        if self.all {
+            confirm_removal(&format!("every key of keyspace {}", keyspace.name()), self.yes)?;
         }
         let deleted = delete_all(&keyspace, keys).await?;
         self.kv.finish(&keyspace)?;

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_client::{HistoryLimits, ShardHistory, ShardId};
+use atoll_client::erase::erase_deleted;
+use atoll_client::{Failure, HistoryLimits, NodeId, ShardHistory, ShardId};
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::cluster_status::size;
 use crate::connect::{ConnectArgs, DataArgs, Intent, stay_in};
-use crate::defragment;
 use crate::exit::{Ended, Problem};
 use crate::expiry::show;
 use crate::output::{Format, note, print_line, print_lines, table};
@@ -51,9 +51,9 @@ pub struct CompactArgs {
     /// Keep the last N revisions of each shard
     #[arg(long, value_name = "N", default_value_t = 0)]
     revisions: u64,
-    /// Then have each node of the keyspace rewrite its files without the deleted data
+    /// Then have each node rewrite its files without the deleted data
     ///
-    /// This erases deleted values from the engine's files. It needs the role root.
+    /// This erases deleted values from the files of the engine and the log. It needs the role root.
     #[arg(long)]
     defragment: bool,
 }
@@ -132,7 +132,22 @@ impl CompactArgs {
             self.data.format().print(object, text)?;
         }
         if self.defragment {
-            defragment::run(&client, &keyspace, self.data.format()).await?;
+            let mut outcome = Ok(());
+            let report = |id: NodeId, result: Result<(), Failure>| {
+                let printed = match result {
+                    Ok(()) => self
+                        .data
+                        .format()
+                        .print(json!({ "node": id.0 }), format!("node {id} is defragmented")),
+                    Err(failure) => {
+                        note!("node {id} is not defragmented: {}", failure.message);
+                        Err(failure.into())
+                    }
+                };
+                outcome = printed.and(std::mem::replace(&mut outcome, Ok(())));
+            };
+            erase_deleted(&client, &[keyspace], &Default::default(), report).await?;
+            outcome?;
         }
         Ok(Ended::Success)
     }

@@ -13,7 +13,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::auth::keyspace::{note_roles, revoke_all};
-use super::confirm::{confirm, has_terminal};
+use super::confirm::confirm_removal;
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
@@ -238,17 +238,8 @@ impl KeyspaceArgs {
                 print(&client.describe_keyspace(&name).await?, &client, connect.output)?;
             }
             KeyspaceCommand::Drop { connect, name, yes, revoke } => {
-                if !yes && !has_terminal() {
-                    let text =
-                        format!("keyspace drop deletes all data of {name}: use --yes to confirm");
-                    return Err(Problem::usage(text));
-                }
+                confirm_removal(&format!("keyspace {name} with all its data"), yes)?;
                 let client = connect.client().await?;
-                if !yes {
-                    confirm(&format!("Drop keyspace {name} with all its data"))?;
-                    // A lock may have been lost during the prompt.
-                    crate::guard::confirm(&client).await?;
-                }
                 let dropped = client.drop_keyspace(&name).await;
                 // Also when an earlier command has dropped it.
                 if revoke && dropped.as_ref().err().is_none_or(|it| it.code == Code::NotFound) {

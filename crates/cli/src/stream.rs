@@ -8,6 +8,7 @@ use atoll_client::{Code, Retention, Stream, StreamOptions, StreamStatus, StreamU
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::confirm::confirm_removal;
 use super::connect::{DataArgs, Intent};
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
@@ -104,6 +105,9 @@ enum StreamCommand {
         /// Delete only this schedule
         #[arg(long, value_name = "SCHEDULE", conflicts_with = "consumer")]
         schedule: Option<OsString>,
+        /// Do not ask for confirmation if messages or dead letters would be lost
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -117,7 +121,8 @@ struct CreateArgs {
     /// Maximum age of retained messages, for example 12h or 7d
     #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
     max_age: Option<Duration>,
-    /// Maximum size of the stream, for example 10GiB
+    /// Maximum size of the stream, for example 10GiB; at the default, messages are refused rather than
+    /// lost to a consumer
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = quantity::bytes)]
     max_bytes: u64,
     /// Maximum number of retained messages
@@ -163,6 +168,9 @@ struct ReadArgs {
     /// Wait for new messages
     #[arg(long, short = 'f')]
     follow: bool,
+    /// Go on if the stream's limits have taken the next messages, instead of failing
+    #[arg(long)]
+    skip_removed: bool,
     /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<u64>,
@@ -204,7 +212,7 @@ impl StreamArgs {
                     Format::Json => text.encoding().object(&[("stream", name)]).to_string(),
                 }))?;
             }
-            StreamCommand::Delete { at, consumer, schedule } => {
+            StreamCommand::Delete { at, consumer, schedule, yes } => {
                 let stream = at.stream().await?;
                 match (consumer, schedule) {
                     (Some(name), _) => {
@@ -213,7 +221,13 @@ impl StreamArgs {
                     (_, Some(name)) => {
                         stream.delete_schedule(at.name_in(&stream, &name).await?).await?
                     }
-                    (None, None) => stream.delete().await?,
+                    (None, None) => {
+                        if !yes && let count @ 1.. = count_with_dead_letters(&stream).await? {
+                            let what = format!("stream {} with its {count} messages", at.shown());
+                            confirm_removal(&what, false)?;
+                        }
+                        stream.delete().await?
+                    }
                 }
             }
         }
@@ -279,6 +293,9 @@ impl ReadArgs {
         if self.follow {
             read = read.follow();
         }
+        if self.skip_removed {
+            read = read.skip_removed();
+        }
         let mut reader = read.start();
         let (mut skipped, mut stopped_at) = (0, None);
         let mut left = self.limit.unwrap_or(u64::MAX);
@@ -330,6 +347,15 @@ async fn print_info(at: &StreamName) -> Result<(), Problem> {
         print_line(format!("dead letters: {count} in {name}"))?;
     }
     Ok(())
+}
+
+/// A stream that is missing counts as empty, so that a delete can finish an interrupted one.
+async fn count_with_dead_letters(stream: &Stream) -> Result<u64, Problem> {
+    match stream.counts().await {
+        Ok((total, _)) => Ok(total.messages + count_dead_letters(stream).await?.unwrap_or(0)),
+        Err(failure) if failure.code == Code::NotFound => Ok(0),
+        Err(failure) => Err(failure.into()),
+    }
 }
 
 /// `None` for a stream of dead letters, or if the user may not read them.

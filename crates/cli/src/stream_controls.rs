@@ -11,9 +11,10 @@ use atoll_client::{
 use atoll_text::quantity;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::connect::Intent;
-use super::cron_notes::{dialect_note, weekday};
 use super::exit::Problem;
 use super::message::{StreamName, count_limit, header, rfc3339};
 use super::output::{Format, inert_for_json, note, print_line, print_lines, printable, table};
@@ -205,13 +206,10 @@ impl ScheduleArgs {
         let timing = printable(&describe_timing(&status.schedule.timing));
         let mut text = format!("schedule {}: {timing}", encoding.show(&status.name));
         text.extend(status.next.iter().map(|it| format!("\nnext: {}", it.time)));
-        if let Some(expression) = &self.cron {
+        if self.cron.is_some() {
             // They have a line of their own, because scripts take all that follows `next:` as a time.
             let days: Vec<_> = status.next.iter().filter_map(|it| weekday(&it.time)).collect();
             text = format!("{text}\nweekdays: {}", days.join(", "));
-            if let Some(difference) = dialect_note(expression) {
-                note!("atoll: {difference}");
-            }
         }
         if status.is_paused {
             note!("atoll: it stays paused until stream resume-schedule");
@@ -364,6 +362,11 @@ fn show_schedules(schedules: &[ScheduleStatus], encoding: Encoding) -> Result<()
         ))?;
     }
     Ok(())
+}
+
+/// The weekday of a time in RFC 3339, at that time's own offset.
+fn weekday(time: &str) -> Option<String> {
+    OffsetDateTime::parse(time, &Rfc3339).ok().map(|it| it.weekday().to_string())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use atoll_text::print::inert;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::confirm::{confirm, has_terminal};
+use super::confirm::confirm_removal;
 use super::connect::{Intent, stay_with};
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, put_content};
@@ -176,13 +176,10 @@ impl JobName {
 impl PurgeArgs {
     pub(super) async fn run(self) -> Result<(), Problem> {
         let noun = if self.dead { "dead letters" } else { "jobs" };
-        if !self.yes {
-            let what = format!("the {noun} of stream {}", self.at.shown());
-            if !has_terminal() {
-                return Err(Problem::usage(format!("purge removes {what}: use --yes to confirm")));
-            }
-            confirm(&format!("remove {what}"))?;
-        }
+        confirm_removal(
+            &format!("the {noun} of stream {} for all consumers", self.at.shown()),
+            self.yes,
+        )?;
         let stream = self.at.stream().await?;
         let count =
             if self.dead { stream.purge_dead_jobs().await? } else { stream.purge_jobs().await? };
@@ -218,7 +215,7 @@ fn show(jobs: &[QueuedJob], encoding: Encoding) -> Result<(), Problem> {
     if jobs.is_empty() {
         return Ok(());
     }
-    let mut rows = table(["job", "failed tries", "next", "worker", "body"]);
+    let mut rows = table(["job", "name", "failed tries", "next", "worker", "body"]);
     for job in jobs {
         let due = job.due_at_ms.map(|ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms)));
         let mut worker = job.worker.map(|it| format!("session {}", it.0)).unwrap_or_default();
@@ -226,6 +223,7 @@ fn show(jobs: &[QueuedJob], encoding: Encoding) -> Result<(), Problem> {
         let (body, _) = cell(&job.message.body, encoding);
         rows.add_row([
             job.id.to_string(),
+            job.message.job_name().map(|it| inert(&cell(it, encoding).0)).unwrap_or_default(),
             job.failures.to_string(),
             due.unwrap_or_default(),
             worker,
@@ -253,5 +251,8 @@ fn job_json(job: &QueuedJob, encoding: Encoding) -> Value {
         "worker_host": job.worker_host,
     });
     put_content(&mut object, message, encoding);
+    if let Some(name) = message.job_name() {
+        encoding.put_json(&mut object, "name", name);
+    }
     object
 }

@@ -20,6 +20,8 @@
 
 #[doc(hidden)]
 pub mod diagnostics;
+#[doc(hidden)]
+pub mod erase;
 #[cfg(feature = "health")]
 #[doc(hidden)]
 pub mod health;

@@ -230,7 +230,11 @@ impl admin_server::Admin for Services {
         &self,
         _: Request<pb::DescribeNodeRequest>,
     ) -> RpcResult<pb::DescribeNodeResponse> {
-        let metrics = self.site.metrics().await.map_err(|it| Status::internal(it.to_string()))?;
+        let metrics = self
+            .site
+            .metrics(atoll_gateway::access::http::SeesStreams(true))
+            .await
+            .map_err(|it| Status::internal(it.to_string()))?;
         let settings = self.settings.iter().cloned().map(|SettingText { name, value, source }| {
             pb::describe_node_response::Setting { name: name.to_owned(), value, source }
         });

@@ -150,6 +150,7 @@ impl streams_server::Streams for Services {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let position = position(&request.get_ref().position).map_err(refused)?;
         let interval = heartbeat_interval(request.get_ref().heartbeat_ms).map_err(refused)?;
+        let skips_removed = request.get_ref().skip_removed;
         let query = decode_read(request.into_inner());
         let awaited = Awaited::Stream(keyspace.name().to_owned(), query.stream.clone());
         let read = keyspace.stream(query.stream).read().resume(position);
@@ -160,6 +161,7 @@ impl streams_server::Streams for Services {
             ReadFrom::End => read.from_end(),
         };
         let read = if query.waits { read.follow() } else { read };
+        let read = if skips_removed { read.skip_removed() } else { read };
         let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
         let end = self.call_end(awaited, stopping());
         let pages = streaming::spawn(end, |out| send_messages(read.start(), query.limit, out));

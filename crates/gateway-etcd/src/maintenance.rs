@@ -6,6 +6,7 @@ use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_base::checksum::crc32c_append;
 use atoll_base::{Code, Failure, Feature, NodeId, Revision};
 use atoll_client::Role;
+use atoll_client::erase::ERASE_METADATA;
 use atoll_cluster::{Catalog, Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{self, refused};
 use atoll_gateway::etcd::translate;
@@ -196,7 +197,12 @@ impl maintenance_server::Maintenance for Etcd {
         let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
         let done = done.map_err(|error| Status::internal(error.to_string()))?;
         done.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new(pb::DefragmentResponse { header: call.header_now() }))
+        let mut response = Response::new(pb::DefragmentResponse { header: call.header_now() });
+        if request.metadata().contains_key(ERASE_METADATA) {
+            response.metadata_mut().insert(ERASE_METADATA, 1.into());
+            self.ctx.erase_log().await.map_err(|it| atoll_transport::status::to_status(&it))?;
+        }
+        Ok(response)
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {

@@ -28,6 +28,8 @@ impl HttpRoute {
         Some(match path {
             "/health" | "/ready" | "/livez" | "/readyz" | "/metrics" | "/version" => public,
             "/" | "/api/login" | "/caught-up" | "/serving" => public,
+            // It checks its token itself. Other responses are cut off when their login ends.
+            "/api/logout" => public,
             _ if path.starts_with("/console/") => public,
             "/api/cluster" | "/api/watch" => Self { is_view: true, ..user },
             "/api/keys" | "/api/key" | "/api/history" | "/api/edit" | "/api/locks" => user,

@@ -6,6 +6,8 @@ use atoll_runtime::driver::NodeContext;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::registry::Registry;
 
+use crate::access::http::SeesStreams;
+
 /// The version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -15,19 +17,25 @@ pub struct Site {
     pub ctx: Arc<NodeContext>,
     /// Atoll's metrics, and those with etcd's names.
     registries: [Registry; 2],
+    /// The metrics that name streams and consumers.
+    streams: Registry,
 }
 
 impl Site {
     /// Takes the registries that `/metrics` shows.
-    pub fn new(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Arc<Self> {
-        Arc::new(Self { ctx, registries })
+    pub fn new(ctx: Arc<NodeContext>, registries: [Registry; 2], streams: Registry) -> Arc<Self> {
+        Arc::new(Self { ctx, registries, streams })
     }
 
-    /// Returns all metrics in the format of OpenMetrics.
-    pub async fn metrics(&self) -> Result<String, std::fmt::Error> {
+    /// Returns the metrics in the format of OpenMetrics.
+    pub async fn metrics(
+        &self,
+        SeesStreams(sees_streams): SeesStreams,
+    ) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
         self.ctx.raft_counts.gather(&self.ctx.lanes).await;
-        self.registries.iter().try_for_each(|it| encode_registry(&mut text, it))?;
+        let mut shown = self.registries.iter().chain(sees_streams.then_some(&self.streams));
+        shown.try_for_each(|it| encode_registry(&mut text, it))?;
         encode_eof(&mut text)?;
         Ok(text)
     }

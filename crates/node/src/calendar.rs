@@ -4,6 +4,7 @@
 //! milliseconds since 1970.
 
 mod cron_search;
+mod dialects;
 
 use std::ops::{Range, RangeInclusive};
 
@@ -76,6 +77,11 @@ impl Calendar {
         match (first, &schedule.timing) {
             (None, Timing::Cron { expression, .. }) => {
                 Err(invalid(format!("cron expression {expression:?} matches no date")))
+            }
+            (_, Timing::Cron { expression, .. })
+                if let Some(why) = dialects::ambiguity(expression) =>
+            {
+                Err(invalid(format!("cron expression {expression:?} is ambiguous: {why}")))
             }
             (_, Timing::Cron { expression, .. }) => check_steps(expression),
             _ => Ok(()),

@@ -57,6 +57,9 @@ impl FromArgMatches for ServeArgs {
 /// # Errors
 /// If the settings are invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
+    config::check_variables(
+        std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned()),
+    )?;
     let environment = |name: &str| std::env::var(name).ok();
     let trial_folder = args.flags.get_one::<PathBuf>(OR_TRIAL);
     let trial = trial_folder.and_then(|it| config::load_trial(&args.flags, environment, it));

@@ -24,7 +24,7 @@ pub const PEER_ADDRESS_METADATA: &str = "atoll-peer-address";
 /// Requests the token for the client port of the node with this peer address. Cancel safe: yes.
 ///
 /// # Errors
-/// `Unreachable`.
+/// `Unreachable`, or `PermissionDenied` at a closed port.
 pub async fn request_node_token(address: &str, tls: Option<&Tls>) -> Result<String, Failure> {
     let unreachable = |error: &dyn std::error::Error| {
         let text = format!("request for a node token at peer port {address} failed: {error}");
@@ -35,5 +35,11 @@ pub async fn request_node_token(address: &str, tls: Option<&Tls>) -> Result<Stri
     let endpoint = endpoint.timeout(limits.connect_timeout);
     let channel = connect(&endpoint, tls).await.map_err(|error| unreachable(&error))?;
     let reply = PeerClient::new(channel).node_token(NodeTokenRequest {}).await;
-    Ok(reply.map_err(|status| unreachable(&status))?.into_inner().token)
+    match reply {
+        Ok(reply) => Ok(reply.into_inner().token),
+        Err(status) if status.code() == tonic::Code::PermissionDenied => {
+            Err(Failure::new(Code::PermissionDenied, status.message()))
+        }
+        Err(status) => Err(unreachable(&status)),
+    }
 }

@@ -1,8 +1,6 @@
 # Generated from atoll/aio by generate.py. Do not edit.
 """Durable streams and work queues."""
 
-import logging
-import warnings
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -124,7 +122,7 @@ class Stream:
         if in_progress is None and rate is None:
             raise ValueError("give in_progress or rate; 0 removes a limit")
         if rate is None and per != 1:
-            warnings.warn("per has no effect without rate", RuntimeWarning, stacklevel=2)
+            raise ValueError("per needs rate")
         run(self._native.limit(consumer, in_progress, rate, per))
 
     def set_schedule(
@@ -268,9 +266,14 @@ class Stream:
         """Moves dead letters back into the stream, and returns their number."""
         return run(self._native.redrive(limit))
 
-    def read(self, start: int | str | bytes | None = None, *, follow: bool = False) -> "Reader":
-        """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages."""
-        reader = Reader(self._native.read(position_text(start), follow))
+    def read(
+        self, start: int | str | bytes | None = None, *, follow: bool = False, skip_removed: bool = False
+    ) -> "Reader":
+        """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages.
+
+        It raises `Compacted` if the stream's limits have removed its next message, unless `skip_removed` is set.
+        """
+        reader = Reader(self._native.read(position_text(start), follow, skip_removed))
         reader.position = None if start is None else str(position_text(start))
         return reader
 
@@ -331,7 +334,7 @@ class Reader(Feed[Message]):
     """The messages of a stream, in order.
 
     Attributes:
-        skipped: The number of messages that were removed before they were read. The logger "atoll" warns of them.
+        skipped: The number of messages that were removed before they were read.
         position: Where a new reader continues after the last message. Before the first one it is this reader's start.
     """
 
@@ -341,9 +344,7 @@ class Reader(Feed[Message]):
     def next(self, timeout: Seconds | None = None) -> Message | None:
         if (item := run(self._cursor.next(timeout))) is None:
             return None
-        if item[1] > self.skipped:
-            logging.getLogger("atoll").warning("%s messages were removed before they were read", item[1] - self.skipped)
-            self.skipped = item[1]
+        self.skipped = item[1]
         message = Message(*item[0])
         self.position = item[2]
         return message

@@ -93,6 +93,12 @@ fn released_about_streams(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> 
             "stream NAME is full: more would remove message 3 before it is acknowledged",
         ),
         (
+            StreamUnread { stream: name, limit: 5, consumers: "a,b" },
+            Overloaded,
+            "stream NAME is full at its default limit of 5 bytes: choose another limit, or run or \
+             delete the consumers that lack its oldest message: a,b",
+        ),
+        (
             MessageLost { offset: 3, stream: name, token: 9 },
             PreconditionFailed,
             "message 3 of NAME is not held with token 9",
@@ -253,7 +259,7 @@ fn the_names_under_which_refusals_are_sent_stay() {
     let sent = "KeyNotFound DuplicateKey OutOfBounds Overflow NotANumber IdReused \
         ExpiryNeedsUpgrade DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
         LockElsewhere Leaderless ConcurrentValues \
-        StreamNotFound StreamFull StreamBlocked MessageLost \
+        StreamNotFound StreamFull StreamBlocked StreamUnread MessageLost \
         StreamHasPartitions ConsumerNotFound TooManyConsumers OtherStreamExpected \
         UserNameEmpty UserExists \
         UserNotFound RoleNameEmpty RoleExists RoleNotFound RoleNotGranted PermissionNotGranted \

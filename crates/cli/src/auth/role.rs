@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use atoll_base::Feature;
 use atoll_client::{Action, AuthChange, Bytes, KeyEnd, Permission, ROOT};
+use atoll_cluster::auth::OPEN_SUBJECTS;
 use atoll_cluster::subjects::Pattern;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -71,7 +72,7 @@ struct ScopeArgs {
     /// All keys of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     all: bool,
-    /// Subjects instead of keys; they are then closed to users without a permission on them
+    /// Subjects instead of keys
     #[arg(long, value_name = "PATTERN", conflicts_with_all = ["key", "all", "prefix", "from", "to"])]
     subjects: Option<String>,
     #[command(flatten)]
@@ -90,7 +91,7 @@ impl RoleArgs {
             }
             RoleCommand::Delete(RoleName { role, connect }) => {
                 let done = format!("role {role} deleted");
-                remove(&connect, &done, AuthChange::DeleteRole { role }).await
+                apply(&connect, done, AuthChange::DeleteRole { role }).await
             }
             RoleCommand::Grant { role, action, scope } => {
                 if let Some(flag) = scope.range.empty_bound() {
@@ -110,12 +111,6 @@ impl RoleArgs {
                 let done = format!("permission granted to {role}");
                 let grant = AuthChange::Grant { role, permission: permission.clone() };
                 let response = client.change_auth(&grant).await?;
-                if let Some(text) = permission.subjects()
-                    && let Ok(pattern) = Pattern::new(text)
-                    && !before.subject_patterns().iter().any(|it| it.covers(&pattern))
-                {
-                    note!("the subjects {text:?} are now closed to users without a permission");
-                }
                 let keyspace = &permission.keyspace;
                 if permission.subjects().is_none() && client.catalog().keyspace(keyspace).is_none()
                 {
@@ -128,32 +123,13 @@ impl RoleArgs {
             RoleCommand::Revoke { role, scope } => {
                 let done = format!("permission revoked from {role}");
                 let revoke = AuthChange::revoke(role, scope.permission(Action::Read)?);
-                remove(&scope.data.connect, &done, revoke).await
+                apply(&scope.data.connect, done, revoke).await
             }
             RoleCommand::List { text, connect } => {
                 list(&connect, text.encoding()).await.map(|()| Ended::Success)
             }
         }
     }
-}
-
-/// Applies a change that removes permissions, and warns if that opens subjects.
-async fn remove(connect: &ConnectArgs, done: &str, change: AuthChange) -> Result<Ended, Problem> {
-    let client = connect.client().await?;
-    let before = client.auth().await?.subject_patterns();
-    let response = client.change_auth(&change).await?;
-    // The caller may have lost its right to read the roles.
-    if !before.is_empty()
-        && let Ok(after) = client.auth().await.map(|it| it.subject_patterns())
-    {
-        for pattern in before.iter().filter(|old| !after.iter().any(|it| it.covers(old))) {
-            note!(
-                "warning: no role names the subjects {pattern:?} any more: they are open to all \
-                 users, except those that feed a stream or match another permission"
-            );
-        }
-    }
-    report(done, &response, connect.output)
 }
 
 impl ScopeArgs {
@@ -192,7 +168,11 @@ fn parse_action(text: &str) -> Result<Action, &'static str> {
 
 async fn list(connect: &ConnectArgs, encoding: Encoding) -> Result<(), Problem> {
     let mut rows = table(["role", "action", "keyspace", "keys"]);
-    for (name, role) in &connect.client_for_reads().await?.auth().await?.roles {
+    let auth = connect.client_for_reads().await?.auth().await?;
+    if auth.users.values().any(|it| it.roles.contains(OPEN_SUBJECTS)) {
+        rows.add_row([OPEN_SUBJECTS, "readwrite", "", "subjects that no role and no stream names"]);
+    }
+    for (name, role) in &auth.roles {
         if connect.output == Format::Json {
             let all: Vec<_> = role.permissions.iter().map(|one| to_json(one, encoding)).collect();
             print_line(json!({ "role": name, "permissions": all }))?;

@@ -115,6 +115,12 @@ enum BackupCommand {
         /// Restore without the backup's region policies, so that its data may be stored anywhere
         #[arg(long, conflicts_with_all = ["abort", "only_users"])]
         ignore_regions: bool,
+        /// Restore a backup that needed a login into a cluster that needs none
+        #[arg(long, conflicts_with_all = ["abort", "only_users"])]
+        without_auth: bool,
+        /// Restore the rest of a backup that lacks keyspaces
+        #[arg(long, conflicts_with_all = ["abort", "only_users"])]
+        allow_incomplete: bool,
         /// Drop the hidden keyspaces of an interrupted restore (with FOLDER, only of that
         /// backup), and exit
         #[arg(long, conflicts_with = "replace")]
@@ -288,6 +294,8 @@ impl BackupArgs {
                 users,
                 only_users,
                 ignore_regions,
+                without_auth,
+                allow_incomplete,
                 abort: false,
                 ..
             } => {
@@ -305,6 +313,8 @@ impl BackupArgs {
                     backup.select_as(saved, new_name.as_ref().unwrap_or(saved))
                 });
                 let backup = if ignore_regions { backup.ignore_regions() } else { backup };
+                let backup = if without_auth { backup.without_auth() } else { backup };
+                let backup = if allow_incomplete { backup.allow_incomplete() } else { backup };
                 let users = if users { Users::Always } else { Users::IntoNewCluster };
                 let existing = if replace { Existing::Replace } else { Existing::Refuse };
                 match only_users {
@@ -325,10 +335,14 @@ impl BackupArgs {
 }
 
 fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
-    let Contents { keyspaces, warnings, excluded, is_encrypted, .. } =
+    let Contents { keyspaces, warnings, missing, excluded, is_encrypted, .. } =
         backup::verify_with(folder, identities)?;
     warnings.iter().for_each(|warning| note!("{warning}"));
     note_excluded(&excluded);
+    if !missing.is_empty() {
+        let text = format!("the backup is intact, but lacks keyspace {}", missing.join(", "));
+        return Err(BackupError::Refused(text).into());
+    }
     let keys: u64 = keyspaces.iter().map(|saved| saved.keys).sum();
     let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
     match keyspaces.iter().any(|saved| saved.counts_changes) {
@@ -343,7 +357,7 @@ fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// A restore adds users, but does not enable them.
+/// A restore may add users without enabling them.
 async fn note_if_users_are_off(client: &Client) {
     let has_users = client.newest_catalog().await.is_ok_and(|it| !it.auth().users.is_empty());
     if has_users && matches!(client.auth_mode().await, Ok(AuthMode::Off)) {

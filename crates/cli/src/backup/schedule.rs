@@ -170,7 +170,7 @@ pub(super) fn list(location: &Path, format: Format) -> Result<(), Problem> {
         let state = match state(it) {
             (state, Some(why)) => format!("{state}: {}", printable(why)),
             (state, None) if !it.missing.is_empty() => {
-                format!("{state}, but lacks {}", printable(&it.missing.join(", ")))
+                format!("{state}: it lacks {}", printable(&it.missing.join(", ")))
             }
             (state, None) => state.to_owned(),
         };
@@ -202,7 +202,8 @@ fn kind(backup: &Listed) -> Option<&'static str> {
 
 fn state(backup: &Listed) -> (&'static str, Option<&str>) {
     match &backup.state {
-        State::Complete => ("complete", None),
+        State::Complete if backup.missing.is_empty() => ("complete", None),
+        State::Complete => ("incomplete", None),
         State::Damaged(why) => ("damaged", Some(why)),
         _ => ("unfinished", None),
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use atoll_client::{Client, Copies, Keys, Scan};
+use atoll_client::{Bytes, Client, Copies, Keys, Scan};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_text::record::{FileFormat, Kind, write_row};
 use clap::Args;
@@ -41,9 +41,10 @@ pub struct ExportArgs {
     /// File format [default: from the file extension, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// In CSV and TSV, put ' before text that a spreadsheet would take for a formula; import keeps
-    /// the '
-    #[arg(long, conflicts_with_all = ["hex", "base64"])]
+    /// In CSV and TSV, put ' before text that a spreadsheet would take for a formula; import takes it
+    /// off again
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_value = "true")]
+    #[arg(default_missing_value = "true", action = clap::ArgAction::Set)]
     escape_formulas: bool,
     /// Export the keys as of a past time: an age like 10m, or a time like 2030-01-31T09:00:00Z
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "copies")]
@@ -51,6 +52,9 @@ pub struct ExportArgs {
     /// Let keys on leases expire when their lease would end without renewal
     #[arg(long)]
     lease_times: bool,
+    /// Export keys on leases as keys that never expire
+    #[arg(long, conflicts_with = "lease_times")]
+    ignore_leases: bool,
     /// Replicas that must respond in a leaderless keyspace: auto, one, quorum, all or local
     /// [default: quorum]
     #[arg(long)]
@@ -68,6 +72,8 @@ struct Sink {
     /// Whether a table has only the columns `key` and `value`.
     is_plain: bool,
     escapes_formulas: bool,
+    /// Whether the user has said what becomes of keys on leases.
+    allows_leased: bool,
     counts: Counts,
 }
 
@@ -77,7 +83,7 @@ struct Counts {
     count: u64,
     /// Rows whose key or value is not UTF-8.
     binary: u64,
-    /// Keys and values that a spreadsheet would evaluate.
+    /// Rows that a spreadsheet would have evaluated.
     formulas: u64,
 }
 
@@ -104,18 +110,9 @@ impl ExportArgs {
             if !self.range.is_given() {
                 note_streams(&client.keyspace(&keyspace)).await;
             }
-            if source.leased > 0 {
+            if formulas > 0 {
                 note!(
-                    "{} of them are on leases and won't expire after an import: use --lease-times",
-                    source.leased
-                );
-            }
-            if formulas > 0 && self.escape_formulas {
-                note!("{formulas} cells that looked like formulas now begin with '");
-            } else if formulas > 0 {
-                note!(
-                    "warning: a spreadsheet would run {formulas} cells as formulas: use \
-                     --escape-formulas for a file that is opened in one"
+                    "{formulas} rows would be formulas in a spreadsheet: their cells begin with '"
                 );
             }
             if binary > 0 {
@@ -191,15 +188,19 @@ impl ExportArgs {
     /// Writes one file.
     async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<Counts, Problem> {
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
-        if self.escape_formulas && format == FileFormat::Jsonl {
-            return Err(Problem::usage("--escape-formulas needs the format csv or tsv"));
-        }
-        let is_plain = format != FileFormat::Jsonl && source.is_plain(self.text.encoding()).await?;
+        let encoding = self.text.encoding();
+        let needs_type = |pair: [&Bytes; 2]| {
+            let cells = cells_of(pair, encoding);
+            !is_text([&cells[0], &cells[1]])
+                || self.escape_formulas && cells.iter().any(|it| is_formula(it))
+        };
+        let is_plain = format != FileFormat::Jsonl && source.is_plain(needs_type).await?;
         let target = Target::open(file)?;
         let is_temporary = target.is_temporary();
-        let encoding = self.text.encoding();
         let (escapes_formulas, counts) = (self.escape_formulas, Counts::default());
-        let mut sink = Sink { target, format, encoding, is_plain, escapes_formulas, counts };
+        let allows_leased = self.ignore_leases || self.lease_times;
+        let mut sink =
+            Sink { target, format, encoding, is_plain, escapes_formulas, allows_leased, counts };
         if is_temporary {
             tokio::select! {
                 written = sink.write_all(source) => written?,
@@ -229,6 +230,12 @@ impl Sink {
             header.map_err(|e| self.target.failed(&e))?;
         }
         while let Some(page) = source.next_page().await? {
+            if source.leased > 0 && !self.allows_leased {
+                return Err(Problem::usage(
+                    "some keys are on leases, and would never expire after an import: give \
+                     --lease-times or --ignore-leases",
+                ));
+            }
             for record in &page {
                 self.write(record).map_err(|e| self.target.failed(&e))?;
             }
@@ -249,25 +256,20 @@ impl Sink {
             }
             return writeln!(self.target, "{object}");
         }
-        if encoding != Encoding::Plain {
-            let (key, value) = (encoding.show(key), encoding.show(value));
-            return self.write_row([key.as_bytes(), value.as_bytes()], attributes(*kind));
-        }
-        let [time, mut kind] = attributes(*kind);
-        if !is_text([key, value]) {
-            self.counts.binary += 1;
-            kind = format!("{kind} {}", Kind::BYTES).trim_start().to_owned();
-        }
-        let [key, value] = [key, value].map(|cell| {
-            let is_formula = is_formula(cell);
-            self.counts.formulas += u64::from(is_formula);
-            if is_formula && self.escapes_formulas {
-                [b"'", &cell[..]].concat().into()
-            } else {
-                cell.clone()
+        let ([time, kind], mut cells) = (attributes(*kind), cells_of([key, value], encoding));
+        let mut types = Vec::from_iter((!kind.is_empty()).then_some(&*kind));
+        if self.escapes_formulas && cells.iter().any(|it| is_formula(it)) {
+            self.counts.formulas += 1;
+            types.push(Kind::ESCAPED);
+            for cell in cells.iter_mut().filter(|it| is_formula(it) || it.starts_with(b"'")) {
+                *cell = [b"'", &cell[..]].concat().into();
             }
-        });
-        self.write_row([&key, &value], [time, kind])
+        }
+        if !is_text([&cells[0], &cells[1]]) {
+            self.counts.binary += 1;
+            types.push(Kind::BYTES);
+        }
+        self.write_row([&cells[0], &cells[1]], [time, types.join(" ")])
     }
 
     fn write_row(&mut self, [key, value]: [&[u8]; 2], [time, kind]: [String; 2]) -> io::Result<()> {
@@ -276,6 +278,11 @@ impl Sink {
         }
         write_row(&mut self.target, self.format, [key, value, time.as_bytes(), kind.as_bytes()])
     }
+}
+
+/// A key and its value as a table has them.
+fn cells_of(pair: [&Bytes; 2], encoding: Encoding) -> [Bytes; 2] {
+    pair.map(|it| if encoding == Encoding::Plain { it.clone() } else { encoding.show(it).into() })
 }
 
 /// Whether a spreadsheet would evaluate a cell. A number with a sign is only a number.

@@ -3,8 +3,6 @@
 use atoll_client::{Bytes, Failure, Keys, Keyspace, Listing, Scan, SnapshotKeyspace};
 use atoll_text::record::Kind;
 
-use crate::text::Encoding;
-
 /// A key, a value, and what they are.
 pub(super) type Record = (Bytes, Bytes, Kind);
 
@@ -40,14 +38,14 @@ impl Source {
         }
     }
 
-    /// Whether all records are known to be plain values that need no mark as bytes in `encoding`.
-    /// Reads all records if they are.
-    pub(super) async fn is_plain(&mut self, encoding: Encoding) -> Result<bool, Failure> {
-        let Some(scan) = self.again.take() else { return Ok(false) };
-        let is_raw = encoding == Encoding::Plain;
-        let mut scan = if is_raw { scan } else { scan.keys_only() };
+    /// Whether all records are known to be plain values that need no type. Reads all records if they are.
+    pub(super) async fn is_plain(
+        &mut self,
+        needs_type: impl Fn([&Bytes; 2]) -> bool,
+    ) -> Result<bool, Failure> {
+        let Some(mut scan) = self.again.take() else { return Ok(false) };
         while let Some(kv) = scan.next().await? {
-            if scan.expires_at(&kv.key).is_some() || is_raw && !is_text([&kv.key, &kv.value]) {
+            if scan.expires_at(&kv.key).is_some() || needs_type([&kv.key, &kv.value]) {
                 return Ok(false);
             }
         }

@@ -17,8 +17,8 @@ use crate::output::{note, stdout_is_terminal};
 
 /// Maximum number of symbolic links to follow.
 const LINKS_MAX: usize = 40;
-/// Mode of a new file, before the umask.
-const NEW_FILE_MODE: u32 = 0o666;
+/// Like a backup, a new export is for its owner only.
+const NEW_FILE_MODE: u32 = 0o600;
 
 pub(super) enum Target {
     StandardOutput(BufWriter<io::Stdout>),
@@ -206,13 +206,12 @@ mod tests {
         let read = |name: &str| fs::read_to_string(at(name)).unwrap();
         let mode = |name: &str| fs::metadata(at(name)).unwrap().mode() & 0o777;
         export(&at("new"), "1");
-        fs::write(at("usual"), "").unwrap();
-        assert_eq!((read("new"), mode("new")), ("1".to_owned(), mode("usual")));
+        assert_eq!((read("new"), mode("new")), ("1".to_owned(), 0o600));
 
-        fs::set_permissions(at("new"), Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(at("new"), Permissions::from_mode(0o640)).unwrap();
         symlink("new", at("link")).unwrap();
         export(&at("link"), "2");
-        assert_eq!((read("new"), mode("new")), ("2".to_owned(), 0o600));
+        assert_eq!((read("new"), mode("new")), ("2".to_owned(), 0o640));
         assert!(fs::symlink_metadata(at("link")).unwrap().is_symlink());
 
         symlink("later", at("early")).unwrap();
@@ -221,13 +220,13 @@ mod tests {
 
         fs::hard_link(at("new"), at("other name")).unwrap();
         export(&at("new"), "4");
-        assert_eq!((read("other name"), mode("new")), ("4".to_owned(), 0o600));
+        assert_eq!((read("other name"), mode("new")), ("4".to_owned(), 0o640));
 
         symlink("round", at("round")).unwrap();
         assert!(Target::open(Some(&at("round"))).is_err());
         drop(Target::open(Some(&at("new"))).unwrap());
         export(Path::new("/dev/null"), "5");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 7, "nothing temporary is left");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 6, "nothing temporary is left");
     }
 
     #[test]

@@ -24,6 +24,7 @@
 
 mod progress;
 mod read_ahead;
+mod repeats;
 mod sorted;
 mod store;
 
@@ -46,6 +47,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::progress::{Destination, Progress, ProgressFile, Witness};
 use self::read_ahead::{Record, Skipped, Source, read_ahead};
+use self::repeats::Repeats;
 use self::sorted::{Sorted, Unsorted};
 use self::store::{Results, Sent, Stored, Writer};
 use super::connect::{DataArgs, stay_in};
@@ -100,6 +102,9 @@ pub struct ImportArgs {
     /// Maximum number of malformed records, such as footnotes, to skip and list
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip_bad: u32,
+    /// Keep the last of several values of one key, instead of failing
+    #[arg(long)]
+    last_wins: bool,
     /// Prefix to add to all keys
     #[arg(long, default_value = "")]
     key_prefix: String,
@@ -179,17 +184,24 @@ impl ImportArgs {
                 && file.is_new(sorted::FILE_BYTES_MIN)
                 && !keyspace.protocol().await?.is_hashed();
         let sorted = if sorts { self.sorted(format, &mut file).await } else { Ok(None) };
-        let (source, bar) = match sorted.transpose().unwrap_or_else(|| self.unsorted(format, from))
-        {
+        let opened = match sorted.transpose() {
+            Some(sorted) => sorted,
+            None => {
+                self.check_repeats(format, &file).await.and_then(|()| self.unsorted(format, from))
+            }
+        };
+        let (source, bar) = match opened {
             Ok(opened) => opened,
             Err(problem) => return Err(abort(file, problem)),
         };
+        // A pipe can be read only once, so its keys are checked at its end.
+        let repeats = (self.is_stream() && !self.last_wins).then(Repeats::new).transpose()?;
         let parallel = self.parallel as usize;
         let group_records_max = if parallel == 1 { 1 } else { GROUP_RECORDS_MAX.min(2 * parallel) };
         let skipped = Arc::new(Skipped::up_to(self.skip_bad));
         let mut import = Import {
             writer: Writer::new(keyspace.clone(), parallel),
-            records: read_ahead(source, skipped.clone()),
+            records: read_ahead(source, skipped.clone(), repeats),
             file,
             group_records_max,
             open_records_max: if parallel == 1 { 0 } else { GROUPS_OPEN * group_records_max },
@@ -230,6 +242,24 @@ impl ImportArgs {
         Ok(Ended::Success)
     }
 
+    /// Refuses a file with different values of one key, before anything is written.
+    async fn check_repeats(
+        &self,
+        format: Option<FileFormat>,
+        file: &ProgressFile,
+    ) -> Result<(), Problem> {
+        if self.last_wins || self.is_stream() {
+            return Ok(());
+        }
+        let (reader, _) = self.reader(format, Progress::default())?;
+        let (sender, result) = oneshot::channel();
+        std::thread::spawn(move || drop(sender.send(Repeats::check_file(reader))));
+        tokio::select! {
+            result = result => result.map_err(|error| Problem::local("check of the input", &error))?,
+            () = interrupted() => Err(Problem::Local(file.interrupted().to_owned())),
+        }
+    }
+
     /// The remaining records in the order of the input.
     fn unsorted(
         &self,
@@ -254,9 +284,9 @@ impl ImportArgs {
         let (input, (sender, result)) = (self.file.clone(), oneshot::channel());
         // An import that was begun in key order has no other way to go on.
         let keeps_free = if file.is_sorted() { 0 } else { sorted::free_bytes_min(&input) };
-        let shown = bar.clone().with_message("sorting");
+        let (shown, last_wins) = (bar.clone().with_message("sorting"), self.last_wins);
         std::thread::spawn(move || {
-            let sorted = Sorted::of(&mut reader, &input, keeps_free, &shown);
+            let sorted = Sorted::of(&mut reader, &input, (keeps_free, last_wins), &shown);
             drop(sender.send(sorted.map(|sorted| (sorted, reader.notes().to_vec()))));
         });
         let result = tokio::select! {
@@ -266,6 +296,7 @@ impl ImportArgs {
         bar.finish_and_clear();
         let (sorted, notes) = match result? {
             Ok(sorted) => sorted,
+            Err(Unsorted::Repeat(problem)) => return Err(problem),
             Err(Unsorted::Disk(problem) | Unsorted::Input(problem)) if file.is_sorted() => {
                 return Err(problem);
             }

@@ -8,6 +8,7 @@ use atoll_text::record::{Pair, RecordReader};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use super::repeats::Repeats;
 use super::sorted::Sorted;
 use crate::exit::Problem;
 use crate::output::note;
@@ -58,7 +59,12 @@ impl Skipped {
 
 impl Source {
     /// Passes records to `send` as long as it returns true.
-    fn send_all(self, skipped: &Skipped, send: &dyn Fn(Pair) -> bool) -> Result<(), Problem> {
+    fn send_all(
+        self,
+        skipped: &Skipped,
+        mut repeats: Option<Repeats>,
+        send: &dyn Fn(Pair) -> bool,
+    ) -> Result<(), Problem> {
         match self {
             Self::File(mut reader) => {
                 let mut printed = reader.notes().len();
@@ -73,7 +79,9 @@ impl Source {
                         }
                         next => next?,
                     };
-                    if !pair.is_some_and(send) {
+                    let Some(pair) = pair else { return repeats.map_or(Ok(()), Repeats::check) };
+                    repeats.iter_mut().try_for_each(|it| it.add(&pair))?;
+                    if !send(pair) {
                         break;
                     }
                 }
@@ -88,6 +96,7 @@ impl Source {
 pub(super) fn read_ahead(
     source: Source,
     skipped: Arc<Skipped>,
+    repeats: Option<Repeats>,
 ) -> mpsc::Receiver<Result<Record, Problem>> {
     let (sender, records) = mpsc::channel(RECORDS_AHEAD);
     let (runtime, budget) = (Handle::current(), Arc::new(Semaphore::new(BYTES_MAX)));
@@ -98,7 +107,7 @@ pub(super) fn read_ahead(
             let permit = runtime.block_on(budget.clone().acquire_many_owned(bytes));
             permit.is_ok_and(|permit| sender.blocking_send(Ok((pair, permit))).is_ok())
         };
-        if let Err(problem) = source.send_all(&skipped, &send) {
+        if let Err(problem) = source.send_all(&skipped, repeats, &send) {
             // Fails only if the import has ended.
             let _ = sender.blocking_send(Err(problem));
         }

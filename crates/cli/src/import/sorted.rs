@@ -43,6 +43,8 @@ pub(super) enum Unsorted {
     Unsuited,
     Input(Problem),
     Disk(Problem),
+    /// A key has different values.
+    Repeat(Problem),
 }
 
 impl Sorted {
@@ -50,7 +52,7 @@ impl Sorted {
     pub(super) fn of(
         reader: &mut RecordReader,
         input: &Path,
-        keeps_free: u64,
+        (keeps_free, last_wins): (u64, bool),
         bar: &ProgressBar,
     ) -> Result<Self, Unsorted> {
         let path = input.with_added_extension(format!("atoll-import-{}", std::process::id()));
@@ -94,10 +96,12 @@ impl Sorted {
         };
         pairs.for_each(count).map_err(failed)?;
         if repeats > repeats_max {
-            Err(Unsorted::Unsuited)
-        } else {
-            Ok(Self { pairs, bytes, digest })
+            return Err(Unsorted::Unsuited);
         }
+        if repeats > 0 && !last_wins {
+            super::repeats::check_sorted(&pairs, 0).map_err(Unsorted::Repeat)?;
+        }
+        Ok(Self { pairs, bytes, digest })
     }
 
     /// Passes the records after offset `from` to `send`, as long as it returns true.

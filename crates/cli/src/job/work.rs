@@ -58,6 +58,12 @@ pub(super) struct WorkArgs {
     /// input is plain files
     #[arg(long)]
     escapes: bool,
+    /// Keep the last of several lines of one key in an output keyspace, instead of failing
+    #[arg(long, requires = "output")]
+    last_wins: bool,
+    /// Go on with input that seems to be misread, such as a table read as lines, or null keys in a join
+    #[arg(long)]
+    as_is: bool,
     /// Maximum number of output files of a reduce function [default: based on the data size]
     #[arg(long, value_name = "N")]
     parts: Option<u32>,
@@ -152,6 +158,8 @@ impl WorkArgs {
             ("clean-env", self.clean_env),
             ("reduce-tab", self.reduce_tab),
             ("escapes", self.escapes),
+            ("last-wins", self.last_wins),
+            ("as-is", self.as_is),
         ] {
             job = if is_on { job.option(name, "") } else { job };
         }
@@ -161,7 +169,10 @@ impl WorkArgs {
         if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
             note!("--parts has no effect without a reduce function: each map task writes a part");
         }
-        let warnings = functions(&job).map(|it| it.warnings(&job)).unwrap_or_default();
+        // The job itself reports what is wrong with its functions.
+        let functions = functions(&job).ok();
+        functions.iter().try_for_each(|it| it.check_input(&job)).map_err(problem)?;
+        let warnings = functions.map(|it| it.warnings(&job)).unwrap_or_default();
         warnings.iter().for_each(|warning| note!("warning: {warning}"));
         Ok((job, warnings))
     }

@@ -41,7 +41,15 @@ enum Source {
         /// Held during a login, so that all connections share one.
         login: tokio::sync::Mutex<()>,
     },
-    Node(Option<Tls>, Option<Box<dyn Fn() -> String + Send + Sync>>),
+    Node(Option<Tls>, Option<Member>),
+}
+
+/// A running node.
+struct Member {
+    /// Returns the value of [`MEMBER_METADATA`].
+    describe: Box<dyn Fn() -> String + Send + Sync>,
+    peer_address: String,
+    token: Secret,
 }
 
 /// The token of one call, if it has one.
@@ -92,11 +100,18 @@ impl Credentials {
     }
 
     /// As [`Credentials::node`], for a running node: other clusters refuse its calls. `member`
-    /// returns the value of [`MEMBER_METADATA`].
+    /// returns the value of [`MEMBER_METADATA`]. The node knows the token of its own peer port.
     #[doc(hidden)]
     #[must_use]
-    pub fn member(tls: Option<Tls>, member: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        Self::of(Source::Node(tls, Some(Box::new(member))))
+    pub fn member(
+        tls: Option<Tls>,
+        member: impl Fn() -> String + Send + Sync + 'static,
+        (peer_address, token): (String, Secret),
+    ) -> Self {
+        Self::of(Source::Node(
+            tls,
+            Some(Member { describe: Box::new(member), peer_address, token }),
+        ))
     }
 
     fn of(source: Source) -> Self {
@@ -126,6 +141,13 @@ impl Credentials {
     #[doc(hidden)]
     pub fn is_node(&self) -> bool {
         matches!(self.source.as_deref(), Some(Source::Node(..)))
+    }
+
+    /// The user and the password to log in with.
+    #[doc(hidden)]
+    pub fn login(&self) -> Option<(&str, &Secret)> {
+        let Source::Password { user, password, .. } = self.source.as_deref()? else { return None };
+        Some((user, password))
     }
 
     /// The name of the user who has logged in with a password.
@@ -158,6 +180,10 @@ impl Credentials {
         };
         let peer = rejection.metadata().get(PEER_ADDRESS_METADATA).and_then(|v| v.to_str().ok());
         let token = match (&**source, peer) {
+            // A single node may keep its peer port closed.
+            (Source::Node(_, Some(own)), Some(peer)) if peer == own.peer_address => {
+                source.node_token(own.token.expose())
+            }
             (Source::Node(tls, _), Some(peer)) => {
                 source.node_token(&log_in_as_node(peer, tls.as_ref()).await?)
             }
@@ -170,7 +196,7 @@ impl Credentials {
 impl Source {
     fn node_token(&self, text: &str) -> CallToken {
         let member = match self {
-            Self::Node(_, Some(member)) => member().parse().ok(),
+            Self::Node(_, Some(member)) => (member.describe)().parse().ok(),
             _ => None,
         };
         CallToken { member, ..CallToken::new(text) }

@@ -141,6 +141,10 @@ impl Connector for RemoteLinks {
         self.credentials.clone()
     }
 
+    fn certified_name(&self) -> Option<String> {
+        self.tls.as_ref()?.common_name()
+    }
+
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
         Box::pin(async move {
             self.connect(address).await.map_err(|cause| {

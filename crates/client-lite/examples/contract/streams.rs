@@ -50,6 +50,7 @@ pub(crate) async fn stream(stream: &Stream, call: &Call) -> Outcome {
         "publish" => appended(stream.publish(new_message(call, "0")).await?),
         "read" => {
             let read = stream.read().when(call.is("follow"), |it| it.follow());
+            let read = read.when(call.is("skip_removed"), |it| it.skip_removed());
             let read = read.with(call.number("start"), |it, offset| it.from(offset));
             feed("Reader", read.with(position(), |it, at| it.resume(at)).start())
         }

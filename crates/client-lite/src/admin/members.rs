@@ -79,6 +79,16 @@ impl Client {
         self.change_if_needed(|catalog| members::put_node(catalog, record), deadline).await
     }
 
+    /// Lets a node with this id join once, or with `false` takes that back. A cluster that enforces
+    /// users needs this for a node without a certificate.
+    ///
+    /// # Errors
+    /// `AlreadyExists` for a node of the cluster; otherwise as a put.
+    pub async fn admit_node(&self, node: NodeId, may_join: bool) -> Result<(), Failure> {
+        let deadline = self.default_deadline();
+        self.change_if_needed(|catalog| members::admit(catalog, node, may_join), deadline).await
+    }
+
     /// Returns the cached catalog.
     #[must_use]
     pub fn catalog(&self) -> Catalog {

@@ -45,7 +45,7 @@ impl Client {
         }
     }
 
-    /// Returns the median key of the shard with the most keys. This counts all keys, so choose the
+    /// Returns the shortest key that halves the shard with the most keys. This counts all keys, so choose the
     /// split key yourself for large keyspaces.
     ///
     /// # Errors
@@ -63,12 +63,12 @@ impl Client {
         }
         let (count, keys) = largest;
         let mut scan = keyspace.scan(keys).keys_only();
-        let mut left = count / 2;
+        let (mut left, mut before) = (count / 2, Bytes::new());
         while let Some(kv) = scan.next().await? {
             if left == 0 && count > 1 {
-                return Ok(kv.key);
+                return Ok(atoll_base::ordkey::separator(&before, &kv.key));
             }
-            left = left.saturating_sub(1);
+            (left, before) = (left.saturating_sub(1), kv.key);
         }
         let text = format!("keyspace {} has no shard with two keys", keyspace.name());
         Err(Failure::new(Code::PreconditionFailed, text))

@@ -212,7 +212,7 @@ async fn copy_messages(
 ) -> Result<(), BackupError> {
     let stream = transfer.client.keyspace(&id.0).stream(id.1.clone());
     file.next = file.next.max(info.first);
-    let mut reader = stream.read().of_birth(info.birth).from(file.next).start();
+    let mut reader = stream.read().of_birth(info.birth).from(file.next).skip_removed().start();
     while file.next < info.next {
         let (page, next) = match reader.next_page().await {
             // The last messages were removed.

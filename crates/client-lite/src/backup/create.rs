@@ -245,7 +245,7 @@ async fn begin(
     let transfer = &transfer.in_folder(destination.local_folder());
     let Backup { client, folder, .. } = transfer;
     let mut manifest = blocking(|| destination.clear())?;
-    manifest.users = Some(users::save(folder, &*client.auth().await?)?);
+    users::save(folder, &*client.auth().await?, &mut manifest)?;
     let strict = keyspaces.iter().filter(|info| !info.keyspace.protocol.is_hashed());
     let strict: Vec<String> = strict.map(|info| info.keyspace.name.clone()).collect();
     let previous = previous.filter(|previous| previous.is_usable(transfer));

@@ -162,9 +162,10 @@ impl Backup {
     ///
     /// # Errors
     /// As [`verify`]; [`BackupError::Refused`] as `existing` says, for a selection or a private
-    /// key that does not fit the backup, or while another restore is unfinished.
+    /// key that does not fit the backup, or while another restore is unfinished. Also unless
+    /// [`Self::allow_incomplete`] or [`Self::without_auth`] was called where it is needed.
     pub async fn restore(&self, existing: Existing, users: Users) -> Result<Contents, BackupError> {
-        let (this, manifest) = (self.clone(), self.verified(users).await?);
+        let (this, manifest) = (self.clone(), self.verified().await?);
         manifest.warnings.iter().for_each(|it| self.note(format!("before restoring: {it}")));
         own_task(async move {
             restore::restore(&this, &manifest, existing, users).await.map(|()| manifest.into())
@@ -177,13 +178,13 @@ impl Backup {
     /// # Errors
     /// As [`verify`] and [`Client::import_users`].
     pub async fn restore_users(&self) -> Result<(), BackupError> {
-        let Some(file) = self.verified(Users::Always).await?.users else {
+        let Some(file) = self.verified().await?.users else {
             return Ok(());
         };
         Ok(MissingUsers::find(self, &file, Users::Always).await?.add(self).await?)
     }
 
-    async fn verified(&self, users: Users) -> Result<Manifest, BackupError> {
+    async fn verified(&self) -> Result<Manifest, BackupError> {
         let this = self.clone();
         let read = move || {
             Manifest::verified_part(&this.folder, |manifest| {
@@ -191,7 +192,7 @@ impl Backup {
                     // This refuses an encrypted backup.
                     manifest.decrypt(&this.folder)?;
                 }
-                selection::apply(&this, manifest, users)
+                selection::apply(&this, manifest)
             })
         };
         let read = tokio::task::spawn_blocking(read).await;

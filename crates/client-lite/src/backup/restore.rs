@@ -51,6 +51,14 @@ pub(super) async fn restore(
     existing: Existing,
     users: Users,
 ) -> Result<(), BackupError> {
+    if !manifest.missing.is_empty() && transfer.selection.is_empty() && !transfer.allows_incomplete
+    {
+        return Err(BackupError::Refused(format!(
+            "restore refused: the backup lacks keyspace {}; take another backup, or restore the rest \
+             with --allow-incomplete",
+            manifest.missing.join(", ")
+        )));
+    }
     let client = &transfer.client;
     let catalog = client.newest_catalog().await?;
     compat::check_format(catalog.format(), manifest)?;
@@ -69,6 +77,7 @@ pub(super) async fn restore(
     }
     let replaced = check_existing(client, manifest, existing).await?;
     let specs = specs(transfer, manifest, &prefix)?;
+    super::users::enforce(transfer, manifest, users).await?;
     let ranges = manifest.keyspaces.iter().flat_map(|saved| &saved.ranges);
     let highest = ranges.map(|range| range.revision).fold(manifest.taken_at, u64::max);
     let revision = Revision(highest.max(replaced.0).saturating_add(REVISION_GAP));
@@ -109,8 +118,10 @@ pub(super) async fn restore(
     // Clients may have started to use the cluster meanwhile.
     check_existing(client, manifest, existing).await?;
     let users = match &manifest.users {
-        Some(file) => Some(MissingUsers::find(transfer, file, users).await?),
-        None => None,
+        Some(file) if transfer.selection.is_empty() || users == Users::Always => {
+            Some(MissingUsers::find(transfer, file, users).await?)
+        }
+        _ => None,
     };
     let plan = |catalog: &Catalog, users: Option<&MissingUsers>| {
         let mut txn = publish(catalog, &loaded)?;
@@ -163,7 +174,7 @@ async fn restore_limits(
 ) -> Result<(), Failure> {
     let limits = compat::limits(transfer, saved);
     if let Some(history) = limits.history {
-        keyspace.limit_history(Some(history)).await?;
+        keyspace.set_history_limits(Some(history)).await?;
     }
     if let Some(window) = limits.undo_window {
         keyspace.set_undo_window(Some(window)).await?;

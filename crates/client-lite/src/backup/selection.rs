@@ -8,13 +8,12 @@ use atoll_base::checksum::crc32c;
 use atoll_cluster::plan::{can_split, validate_name};
 
 use super::transfer::Backup;
-use super::users::Users;
 use crate::Protocol;
 use crate::kv::keyspace::is_internal;
 
 impl Backup {
     /// Saves or restores this keyspace, and leaves out those that no such call names. A restore
-    /// then adds users and roles only with [`Users::Always`].
+    /// then adds users and roles only with [`Users::Always`](super::Users::Always).
     pub fn select(self, keyspace: &str) -> Self {
         self.select_as(keyspace, keyspace)
     }
@@ -25,6 +24,12 @@ impl Backup {
         self.selection.push((keyspace.to_owned(), name.to_owned()));
         self.selection.sort();
         self.selection.dedup();
+        self
+    }
+
+    /// Restores the rest of a backup that lacks keyspaces which it should have.
+    pub fn allow_incomplete(mut self) -> Self {
+        self.allows_incomplete = true;
         self
     }
 
@@ -47,11 +52,7 @@ impl Backup {
 }
 
 /// Reduces the manifest to the selected keyspaces, with their new names.
-pub(super) fn apply(
-    transfer: &Backup,
-    manifest: &mut Manifest,
-    users: Users,
-) -> Result<(), BackupError> {
+pub(super) fn apply(transfer: &Backup, manifest: &mut Manifest) -> Result<(), BackupError> {
     if !transfer.excluded.is_empty() {
         return Err(refused("only a new backup can exclude keyspaces; select the others"));
     }
@@ -71,7 +72,6 @@ pub(super) fn apply(
         }
     }
     manifest.excluded.clear();
-    manifest.users.take_if(|_| users != Users::Always);
     manifest.keyspaces = selected.into_values().collect();
     Ok(())
 }

@@ -27,6 +27,8 @@ pub type Missing = BTreeMap<String, String>;
 pub struct Backup {
     pub(super) client: Client,
     pub(super) ignores_regions: bool,
+    pub(super) ignores_auth: bool,
+    pub(super) allows_incomplete: bool,
     /// The selected keyspaces, and their names after a restore. Empty means all keyspaces.
     pub(super) selection: Vec<(String, String)>,
     /// The keyspaces that a new backup leaves out on purpose.
@@ -66,6 +68,8 @@ impl Client {
         Backup {
             client: self.clone(),
             ignores_regions: false,
+            ignores_auth: false,
+            allows_incomplete: false,
             selection: Vec::new(),
             excluded: BTreeSet::new(),
             missing: None,

@@ -82,7 +82,7 @@ impl Keyspace {
     }
 
     /// Sets how much history each shard keeps; `None` returns to the defaults. Shards that are split
-    /// off later inherit the limits. Needs cluster format 4 and, with access control, role `root`.
+    /// off later inherit the limits. The undo window stays. Needs cluster format 4 and, with access control, role `root`.
     ///
     /// # Errors
     /// As [`Keyspace::put`]. Some shards may then have the new limits: repeat the call.
@@ -90,6 +90,21 @@ impl Keyspace {
     /// leaderless keyspace.
     pub async fn limit_history(&self, limits: Option<HistoryLimits>) -> Result<(), Failure> {
         limits.map_or(Ok(()), check_limits)?;
+        if limits.is_some() {
+            // A shard with limits of its own has no undo window unless one is set.
+            let shards = self.history().await?.into_iter().map(|(_, it)| it);
+            let by_default = shards.filter(|it| it.is_undo_window_default).map(|it| it.undo_window);
+            if let Some(window) = by_default.max().filter(|it| !it.is_zero()) {
+                self.set_undo_window(Some(window)).await?;
+            }
+        }
+        self.set_history_limits(limits).await
+    }
+
+    pub(crate) async fn set_history_limits(
+        &self,
+        limits: Option<HistoryLimits>,
+    ) -> Result<(), Failure> {
         self.apply_to_each_shard(HistoryOp::Limit(limits)).await
     }
 

@@ -50,6 +50,7 @@ impl PartitionReader {
             let name = stream.name.clone();
             let query = MessagesQuery { stream: name, birth: None, from, limit: 1, waits: false };
             let mut cursor = ReadCursor::new(stream, query);
+            cursor.skips_removed = whole.skips_removed;
             let page = cursor.fetch().await?;
             if let Some(first) = page.and_then(|(page, _)| Some(page.messages.first()?.offset)) {
                 cursor.query.from = ReadFrom::Offset(first);

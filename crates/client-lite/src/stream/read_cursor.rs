@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::MessagePage;
+use atoll_api::{MessagePage, Retention};
 use atoll_base::{Code, Failure};
 use atoll_cluster::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};
 use tokio::time::Instant;
@@ -20,6 +20,8 @@ pub(super) struct ReadCursor {
     pub(super) query: MessagesQuery,
     /// Messages that were removed before they were read.
     pub(super) skipped: u64,
+    /// Whether it goes on after such messages.
+    pub(super) skips_removed: bool,
     /// The time at which the reader starts, in milliseconds since 1970. If that is still to come,
     /// the first pages have earlier messages.
     not_before: u64,
@@ -28,7 +30,7 @@ pub(super) struct ReadCursor {
 
 impl ReadCursor {
     pub(super) fn new(stream: Stream, query: MessagesQuery) -> Self {
-        Self { stream, query, skipped: 0, not_before: 0, has_fetched: false }
+        Self { stream, query, skipped: 0, skips_removed: false, not_before: 0, has_fetched: false }
     }
 
     /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
@@ -43,9 +45,11 @@ impl ReadCursor {
                     self.not_before = time;
                 }
                 page.messages.retain(|message| message.appended_at.0 >= self.not_before);
-                // Gaps in a work stream are not counted: those messages were acknowledged.
-                if let ReadFrom::Offset(from @ 1..) = self.query.from {
-                    self.skipped += page.first.saturating_sub(from);
+                if let ReadFrom::Offset(from @ 1..) = self.query.from
+                    && from < page.first
+                {
+                    self.check_gap(from, page.first).await?;
+                    self.skipped += page.first - from;
                 }
                 self.query.birth = Some(page.birth);
                 self.query.from = ReadFrom::Offset(resume);
@@ -57,6 +61,22 @@ impl ReadCursor {
             Err(failure) if failure.code == Code::DeadlineExceeded && self.query.waits => Ok(None),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Fails unless the reader may go on although the messages from `from` up to `first` are gone.
+    async fn check_gap(&mut self, from: u64, first: u64) -> Result<(), Failure> {
+        // A work stream removes only what its consumers have finished.
+        self.skips_removed = self.skips_removed
+            || Box::pin(self.stream.own_counts()).await?.info.options.retention == Retention::Work;
+        if self.skips_removed {
+            return Ok(());
+        }
+        let text = format!(
+            "the messages from offset {from} to {} were removed before they were read: start at the \
+             first message that is kept, or let the reader skip removed messages",
+            first - 1
+        );
+        Err(Failure::new(Code::Compacted, text))
     }
 
     /// After the first page, the cursor stays in that page's keyspace: its offset means nothing in

@@ -95,6 +95,13 @@ impl ReadBuilder {
         self
     }
 
+    /// Goes on instead of failing when the stream's limits have removed the next messages.
+    /// [`MessageReader::skipped`] counts them.
+    pub fn skip_removed(mut self) -> Self {
+        self.reader.cursor.skips_removed = true;
+        self
+    }
+
     /// Fails if the stream was deleted and recreated in its keyspace; see
     /// [`StreamInfo::birth`](crate::StreamInfo). A position also tells keyspaces and clusters apart.
     pub fn of_birth(mut self, birth: u64) -> Self {
@@ -130,7 +137,7 @@ impl MessageReader {
     /// # Errors
     /// `NotFound` if the stream was deleted, even if it was recreated, or if its keyspace was
     /// replaced; while following, also if that was renamed. `Compacted` if the position to resume at
-    /// is of another stream. The call may be repeated after an error.
+    /// is of another stream, or if the next message was removed. The call may be repeated after an error.
     pub async fn next(&mut self) -> Option<Result<Message, Failure>> {
         crate::rpc::yielding::yield_if_due().await;
         loop {

@@ -228,7 +228,8 @@ impl RunnerBuilder {
     }
 
     fn worker(&self, stream: &Stream) -> ConsumerBuilder {
-        let worker = stream.consumer(self.consumer.clone()).ttl(self.ttl);
+        // A new consumer of a plain stream would otherwise skip the jobs that wait.
+        let worker = stream.consumer(self.consumer.clone()).from(1).ttl(self.ttl);
         // Without reports, a job that waits for a slot would use up its hold and fail with a crash.
         let ahead = if worker.may_report() { self.concurrency.max(READ_AHEAD_MIN) } else { 0 };
         let mut worker = worker.prefetch(PREFETCH_MAX.min(self.concurrency + ahead));

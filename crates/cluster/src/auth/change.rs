@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use atoll_api::refusal::Refusal;
 use atoll_api::released::{TxnOp, TxnStep};
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation};
-use atoll_base::{Code, Failure};
+use atoll_base::{ClusterFormat, Code, Failure, Feature};
 use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{
-    Auth, AuthMode, JETSTREAM_DEFAULT, MODE_KEY, Password, Permission, ROOT, RoleRecord, Secret,
-    TOKEN_KEY, UserRecord, role_key, user_key,
+    Auth, AuthMode, JETSTREAM_DEFAULT, MODE_KEY, OPEN_SUBJECTS, Password, Permission, ROOT,
+    RoleRecord, Secret, TOKEN_KEY, UserRecord, role_key, user_key,
 };
 use crate::knobs;
 use crate::plan::validate_name;
@@ -51,6 +51,9 @@ pub enum AuthChange {
     /// Selects the keyspace that a user's NATS clients see through JetStream's API. It need not
     /// exist yet. This moves no stream and grants no permission. Needs cluster format 4.
     SetJetStreamKeyspace { user: String, keyspace: String },
+    /// Ends the user's login whose token was issued in this second. Needs cluster format 8.
+    #[doc(hidden)]
+    LogOut { user: String, issued_at: u64 },
 }
 
 impl AuthChange {
@@ -88,7 +91,7 @@ impl AuthChange {
         Ok((TxnOp { compares: vec![unchanged], then, otherwise: Vec::new() }, remaining))
     }
 
-    fn steps(&self, auth: &Auth) -> Result<Vec<TxnStep>, Failure> {
+    pub(super) fn steps(&self, auth: &Auth) -> Result<Vec<TxnStep>, Failure> {
         self.check_root_stays(auth)?;
         match self {
             Self::SetMode { mode, token_key } => set_mode(auth, *mode, token_key),
@@ -135,7 +138,39 @@ impl AuthChange {
             Self::SetJetStreamKeyspace { user, keyspace } => {
                 set_jetstream_keyspace(auth, user, keyspace)
             }
+            Self::LogOut { user, issued_at } => {
+                let mut record = auth.user(user)?.clone();
+                record.log_out(*issued_at);
+                Ok(vec![TxnStep::put(user_key(user), record.encode())])
+            }
         }
+    }
+
+    /// Returns the change as a cluster before format 8 can store it: all its users have open subjects.
+    ///
+    /// # Errors
+    /// If the change needs format 8.
+    pub(crate) fn in_format(&self, format: ClusterFormat) -> Result<Self, Failure> {
+        let mut change = self.clone();
+        let is_closed = |user: &UserRecord| !user.roles.contains(OPEN_SUBJECTS);
+        let needed = match &mut change {
+            _ if format.has(Feature::ClosedSubjects) => None,
+            Self::AddUser { roles, .. } => {
+                roles.push(OPEN_SUBJECTS.to_owned());
+                None
+            }
+            Self::RevokeRole { role, .. } | Self::DeleteRole { role } => {
+                (role == OPEN_SUBJECTS).then_some(Feature::ClosedSubjects)
+            }
+            Self::Import { records } => Auth::of_records(records)
+                .users
+                .values()
+                .any(is_closed)
+                .then_some(Feature::ClosedSubjects),
+            Self::LogOut { .. } => Some(Feature::Logouts),
+            _ => None,
+        };
+        needed.map_or(Ok(()), |it| format.require_feature(it)).map(|()| change)
     }
 
     /// Returns whether it sets a user's JetStream keyspace, which older nodes would ignore.
@@ -165,7 +200,9 @@ impl AuthChange {
 
 impl Auth {
     /// Returns the users and roles of those exported records that can be decoded.
-    pub(super) fn of_records(records: &[(Bytes, Bytes)]) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_records(records: &[(Bytes, Bytes)]) -> Self {
         let mut new = Self::default();
         records.iter().for_each(|(key, value)| new.apply(key, Some(value), new.revision));
         new
@@ -217,7 +254,7 @@ fn set_jetstream_keyspace(
 }
 
 fn grant_role(auth: &Auth, user: &mut UserRecord, role: &str) -> Result<(), Failure> {
-    if role != ROOT {
+    if ![ROOT, OPEN_SUBJECTS].contains(&role) {
         auth.role(role)?;
     }
     user.roles.insert(role.to_owned());
@@ -226,7 +263,9 @@ fn grant_role(auth: &Auth, user: &mut UserRecord, role: &str) -> Result<(), Fail
 
 /// The role goes last, so that an interrupted deletion can be repeated.
 fn delete_role(auth: &Auth, role: &str) -> Result<Vec<TxnStep>, Failure> {
-    auth.role(role)?;
+    if role != OPEN_SUBJECTS {
+        auth.role(role)?;
+    }
     let holders = auth.users.iter().filter(|(_, user)| user.roles.contains(role));
     let revoked = holders.map(|(name, user)| {
         let mut user = user.clone();

@@ -32,6 +32,8 @@ pub enum Denied {
         keyspace: String,
         /// To which keys, as text.
         keys: String,
+        /// The same for the log, which has no whole keys.
+        prefixes: String,
     },
     /// Nothing, but the request can't be checked, for this reason.
     Malformed(Failure),
@@ -254,7 +256,8 @@ impl Check<'_> {
         if self.root().is_ok() || !self.rights.ranges(action, self.keyspace).is_empty() {
             return Ok(());
         }
-        Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys: "any key".into() })
+        let [keys, prefixes] = ["any key"; 2].map(str::to_owned);
+        Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys, prefixes })
     }
 
     /// Checks an action on one key.
@@ -275,13 +278,14 @@ impl Check<'_> {
         if is_internal(self.keyspace) && self.rights.level() < Level::Root {
             return Err(Denied::Root);
         }
-        let keys = match end {
+        let describe = |shown: fn(&[u8]) -> String| match end {
             KeyEnd::Single => format!("\"{}\"", shown(start)),
             KeyEnd::Until(end) => format!("[\"{}\", \"{}\")", shown(start), shown(end)),
             KeyEnd::ToEnd if start.is_empty() => "all keys".to_owned(),
             KeyEnd::ToEnd => format!("the keys from \"{}\"", shown(start)),
         };
-        Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys })
+        let (keys, prefixes) = (describe(shown), describe(atoll_base::secret::key_prefix));
+        Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys, prefixes })
     }
 
     /// Checks a request that any user may make, except in Atoll's own keyspaces.
@@ -300,8 +304,19 @@ impl Check<'_> {
     }
 }
 
-fn shown(key: &[u8]) -> impl fmt::Display {
-    key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii()
+fn shown(key: &[u8]) -> String {
+    key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii().to_string()
+}
+
+impl Denied {
+    /// Returns the same without whole keys.
+    #[must_use]
+    pub fn for_log(mut self) -> Self {
+        if let Self::Keys { keys, prefixes, .. } = &mut self {
+            keys.clone_from(prefixes);
+        }
+        self
+    }
 }
 
 /// Continues a sentence that begins with the user.
@@ -319,7 +334,7 @@ impl fmt::Display for Denied {
             Self::Subject { action, subject } => {
                 return write!(f, "has no {} permission for subject {subject:?}", action.name());
             }
-            Self::Keys { action, keyspace, keys } => (*action, keyspace, keys.clone()),
+            Self::Keys { action, keyspace, keys, .. } => (*action, keyspace, keys.clone()),
             Self::Lease(LeaseCheck { usage, keyspace, leases }) => {
                 let id = leases.first().map(|(_, id)| *id).unwrap_or_default();
                 (usage.action(), keyspace, format!("the keys, locks or streams of lease {id}"))

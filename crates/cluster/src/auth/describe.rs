@@ -56,10 +56,18 @@ fn user_changes(old: Option<&UserRecord>, new: &UserRecord) -> Vec<String> {
     let keyspace = new.jetstream_keyspace.as_deref();
     let moved = (old.and_then(|old| old.jetstream_keyspace.as_deref()) != keyspace)
         .then(|| format!("JetStream in keyspace {}", keyspace.unwrap_or(JETSTREAM_DEFAULT)));
+    let ended = old.filter(|old| old.logouts != new.logouts).map(|_| "logged out".to_owned());
     let old = old.map(|old| old.roles.clone()).unwrap_or_default();
     let granted = new.roles.difference(&old).map(|role| format!("granted role {role}"));
     let revoked = old.difference(&new.roles).map(|role| format!("revoked role {role}"));
-    password.map(str::to_owned).into_iter().chain(granted).chain(revoked).chain(moved).collect()
+    password
+        .map(str::to_owned)
+        .into_iter()
+        .chain(granted)
+        .chain(revoked)
+        .chain(moved)
+        .chain(ended)
+        .collect()
 }
 
 fn role_changes(old: Option<&RoleRecord>, new: &RoleRecord) -> Vec<String> {

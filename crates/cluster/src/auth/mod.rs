@@ -16,6 +16,7 @@ mod check;
 mod describe;
 mod lease;
 mod record;
+mod revocation;
 mod rights;
 mod stream_subjects;
 mod subjects;
@@ -36,6 +37,9 @@ pub use self::subjects::{KEYSPACE_HEADER, ProtectedSubjects, Protection, Subject
 
 /// The name of the role that may do everything, and of the user that always has it.
 pub const ROOT: &str = "root";
+/// The role of users from before cluster format 8. It allows the subjects that no role and no stream
+/// names. Like [`ROOT`], it needs no record.
+pub const OPEN_SUBJECTS: &str = "atoll.open-subjects";
 /// The keyspace of JetStream for a user that has no other, and while users are off.
 pub const JETSTREAM_DEFAULT: &str = "default";
 /// The prefix of all records of this module.
@@ -105,6 +109,7 @@ impl Auth {
             false => Rights::merge(roles.flat_map(|role| &role.permissions)),
         };
         rights.jetstream_keyspace.clone_from(&user.jetstream_keyspace);
+        rights.has_open_subjects = user.roles.contains(OPEN_SUBJECTS);
         rights
     }
 

@@ -7,7 +7,11 @@ use atoll_api::KeyEnd;
 use atoll_base::codec::{Reader, Writer};
 use bytes::Bytes;
 
+use super::OPEN_SUBJECTS;
 use crate::catalog::RECORD_VERSION;
+
+/// The logouts that a user's record lists.
+const LOGOUTS_MAX: usize = 64;
 
 /// A password, hash, token or key. It prints as `***`.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -67,6 +71,8 @@ pub struct UserRecord {
     pub roles: BTreeSet<String>,
     /// The keyspace of its JetStream streams and buckets, unless that is `default`.
     pub jetstream_keyspace: Option<String>,
+    /// When the tokens were issued whose logins have ended, in seconds since 1970.
+    pub(super) logouts: BTreeSet<u64>,
     /// Fields of later versions.
     pub(super) unknown: Bytes,
 }
@@ -145,13 +151,45 @@ impl Action {
 }
 
 impl UserRecord {
+    /// Returns whether the login has ended whose token was issued in this second.
+    #[must_use]
+    pub fn is_logged_out(&self, issued_at: u64) -> bool {
+        // A full list may have lost entries, so everything before it counts as ended.
+        let floor = self.logouts.first().filter(|_| self.logouts.len() >= LOGOUTS_MAX);
+        self.logouts.contains(&issued_at) || floor.is_some_and(|floor| issued_at < *floor)
+    }
+
+    /// Returns the first second from `now` on in which a valid token can be issued.
+    #[must_use]
+    pub fn next_login_at(&self, now: u64) -> u64 {
+        let after_all = self.logouts.last().map_or(now, |last| last + 1);
+        if self.is_logged_out(now) { after_all } else { now }
+    }
+
+    pub(super) fn log_out(&mut self, issued_at: u64) {
+        self.logouts.insert(issued_at);
+        if self.logouts.len() > LOGOUTS_MAX {
+            self.logouts.pop_first();
+        }
+    }
+
+    /// A record without the fields of format 8 stands for a user with [`OPEN_SUBJECTS`]. So the users
+    /// of older clusters and backups have that role without being rewritten.
     pub(super) fn encode(&self) -> Bytes {
         let mut w = writer();
         w.bytes(self.password.hash.0.as_bytes()).u64_fixed(self.password.stamp);
-        w.list(&self.roles, |role, w| _ = w.bytes(role.as_bytes()));
-        if self.jetstream_keyspace.is_some() || !self.unknown.is_empty() {
-            let keyspace = self.jetstream_keyspace.as_deref().unwrap_or_default();
-            w.bytes(keyspace.as_bytes()).raw(&self.unknown);
+        let is_older = self.roles.contains(OPEN_SUBJECTS)
+            && self.logouts.is_empty()
+            && self.unknown.is_empty();
+        let roles =
+            Vec::from_iter(self.roles.iter().filter(|it| !is_older || *it != OPEN_SUBJECTS));
+        w.list(&roles, |role, w| _ = w.bytes(role.as_bytes()));
+        if !is_older || self.jetstream_keyspace.is_some() {
+            w.bytes(self.jetstream_keyspace.as_deref().unwrap_or_default().as_bytes());
+        }
+        if !is_older {
+            w.list(&self.logouts, |second, w| _ = w.varint(*second));
+            w.raw(&self.unknown);
         }
         w.finish().into()
     }
@@ -159,12 +197,18 @@ impl UserRecord {
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
         let mut r = reader(value)?;
         let (hash, stamp) = (Secret(r.string("hash").ok()?), r.u64_fixed("stamp").ok()?);
-        let roles = r.list("roles", |r| r.string("role")).ok()?.into_iter().collect();
+        let mut roles = BTreeSet::from_iter(r.list("roles", |r| r.string("role")).ok()?);
         let keyspace =
             if r.remaining() == 0 { String::new() } else { r.string("keyspace").ok()? };
         let jetstream_keyspace = Some(keyspace).filter(|it| !it.is_empty());
+        let mut logouts = BTreeSet::new();
+        if r.remaining() == 0 {
+            roles.insert(OPEN_SUBJECTS.to_owned());
+        } else {
+            logouts.extend(r.list("logouts", |r| r.varint("logout")).ok()?);
+        }
         let password = Password { hash, stamp };
-        Some(Self { password, roles, jetstream_keyspace, unknown: r.rest() })
+        Some(Self { password, roles, jetstream_keyspace, logouts, unknown: r.rest() })
     }
 }
 
@@ -217,6 +261,18 @@ fn reader(value: &Bytes) -> Option<Reader> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn login_stays_ended_when_the_list_of_logouts_is_full() {
+        let mut user = UserRecord::default();
+        for second in (100..300).step_by(2) {
+            assert_eq!(user.next_login_at(second), second);
+            user.log_out(second);
+            assert!((100..=second).step_by(2).all(|it| user.is_logged_out(it)));
+            assert!(!user.is_logged_out(user.next_login_at(100)));
+        }
+        assert_eq!((user.logouts.len(), user.is_logged_out(297)), (LOGOUTS_MAX, false));
+    }
 
     #[test]
     fn fuzz_auth_records() {

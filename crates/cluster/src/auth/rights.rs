@@ -31,6 +31,8 @@ pub struct Rights {
     keyspaces: BTreeMap<String, Ranges>,
     subjects: Vec<(Pattern, Action)>,
     pub(super) jetstream_keyspace: Option<String>,
+    /// Whether it may use the subjects that no role and no stream names.
+    pub(super) has_open_subjects: bool,
 }
 
 /// Sorted ranges that neither overlap nor touch.
@@ -44,7 +46,13 @@ impl Rights {
     /// Returns the rights of a level, without permissions.
     #[must_use]
     pub const fn of_level(level: Level) -> Self {
-        Self { level, keyspaces: BTreeMap::new(), subjects: Vec::new(), jetstream_keyspace: None }
+        Self {
+            level,
+            keyspaces: BTreeMap::new(),
+            subjects: Vec::new(),
+            jetstream_keyspace: None,
+            has_open_subjects: false,
+        }
     }
 
     /// Returns the rights of a user with these permissions.
@@ -68,7 +76,7 @@ impl Rights {
             coalesce(&mut ranges.read);
             coalesce(&mut ranges.write);
         }
-        Self { level: Level::User, keyspaces, subjects, jetstream_keyspace: None }
+        Self { keyspaces, subjects, ..Self::of_level(Level::User) }
     }
 
     /// Returns the level.

@@ -1,9 +1,7 @@
 //! Who may choose the subjects that feed a stream.
 //!
-//! A permission on a stream extends to its subjects, and a subject that feeds a stream is closed to
-//! other users. So a user may use only patterns that its roles have in full, for reading and for
-//! writing. Such subjects are closed already, and the stream gives the user no new right
-//! while it has those permissions.
+//! A permission on a stream extends to its subjects. So a user may use only patterns that its roles
+//! have in full, for reading and for writing. The stream then gives the user no new right.
 //!
 //! A stream has no owner. The patterns that count against a user's limit are those that the user
 //! could have set, so the users of one role share that limit.

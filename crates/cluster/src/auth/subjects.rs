@@ -1,14 +1,13 @@
 //! Permissions on subjects.
 //!
-//! A subject is open to all users until it is protected: it matches the pattern of a permission of
-//! any role, or it feeds a stream. Then subscribing needs `read` and publishing `write`, on such a
-//! pattern or on such a stream. An advisory of JetStream is protected too, and whoever may read the
-//! stream that it is about may receive it. Its subject does not name that stream's keyspace, so a
-//! header does, and only the streams of that keyspace give a right to it.
+//! Subscribing needs `read` and publishing `write`, on a pattern that matches the subject or on a
+//! stream that it feeds. The role [`OPEN_SUBJECTS`](super::OPEN_SUBJECTS) also allows the subjects
+//! that no role and no stream names. Whoever may read a stream may receive JetStream's advisories
+//! about it. Their subject does not name that stream's keyspace, so a header does, and only the
+//! streams of that keyspace give a right to them.
 //!
-//! Responses go to inboxes, `_INBOX.<random>...`. Once a role has a permission on subjects, they
-//! are hidden from subscriptions that don't name them. Only a pattern that names an inbox protects
-//! it further, so requests work under `>` too.
+//! Responses go to inboxes, `_INBOX.<random>...`. A subscription that names an inbox needs no
+//! permission, unless a pattern of a role or a stream names it too. So requests need none.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,6 +47,8 @@ pub struct Protection {
     streams: Vec<StreamName>,
     /// It is an inbox that no protecting pattern names.
     is_open_inbox: bool,
+    /// No role and no stream names it.
+    is_unnamed: bool,
     /// For an advisory: the stream that it is about. See also [`Self::of_advisory`].
     about: Option<StreamName>,
 }
@@ -63,8 +64,7 @@ pub enum SubjectUse<'a> {
 
 impl Permission {
     /// Returns a permission on the subjects that match a pattern: `Read` allows subscribing, and
-    /// `Write` publishing. Granting it closes these subjects to users without such a permission.
-    /// Needs cluster format 3.
+    /// `Write` publishing. Needs cluster format 3.
     #[must_use]
     pub fn for_subjects(pattern: &str, action: Action) -> Self {
         let start = Bytes::copy_from_slice(pattern.as_bytes());
@@ -164,21 +164,24 @@ impl ProtectedSubjects {
         Arc::ptr_eq(&self.source.0, auth) && self.source.1 == *streams
     }
 
-    /// Returns whether all subjects are open.
+    /// Returns whether users are off.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.granted.is_empty() && self.streams.total() == 0
+    pub fn is_off(&self) -> bool {
+        self.source.0.mode == AuthMode::Off
     }
 
-    /// Returns what protects a subject; `None` if it is open.
+    /// Returns what protects a subject; `None` while users are off.
     #[must_use]
     pub fn of(&self, subject: &str) -> Option<Protection> {
+        if self.is_off() {
+            return None;
+        }
         // A reply subject is not checked, so it may have a wildcard.
         let found = self.matching(subject);
         let is_hidden = names_inbox(subject) && !self.granted.is_empty();
-        let about = stream_of_advisory(subject).filter(|_| self.source.0.mode != AuthMode::Off);
-        let about = about.map(|stream| (JETSTREAM_DEFAULT.to_owned(), stream));
-        (is_hidden || !found.is_empty() || about.is_some()).then(|| Protection {
+        let about = stream_of_advisory(subject).map(|it| (JETSTREAM_DEFAULT.to_owned(), it));
+        Some(Protection {
+            is_unnamed: !is_hidden && found.is_empty() && about.is_none(),
             subject: subject.to_owned(),
             streams: found.iter().filter_map(|(_, stream)| stream.cloned()).collect(),
             about,
@@ -188,9 +191,8 @@ impl ProtectedSubjects {
     }
 
     /// Returns the protected advisories that a member of a queue could be chosen for.
-    #[must_use]
-    pub fn advisories_of_queue(&self, pattern: &Pattern, queue: Option<&str>) -> Option<Pattern> {
-        queue.filter(|_| self.source.0.mode != AuthMode::Off)?;
+    fn advisories_of_queue(pattern: &Pattern, queue: Option<&str>) -> Option<Pattern> {
+        queue?;
         // Released programs join queues on `>` without a permission for advisories.
         pattern.as_str().strip_prefix("$JS.")?;
         pattern.intersection(&Pattern::new("$JS.EVENT.ADVISORY.CONSUMER.>").ok()?)
@@ -214,15 +216,19 @@ impl ProtectedSubjects {
             Some(_) if !injected_bug!(QueueMemberPartlyAllowed) => granted.covers(pattern),
             _ => granted.intersection(pattern).is_some(),
         };
-        if rights.level() > Level::User
+        let is_inbox = names_inbox(pattern.as_str());
+        // A wildcard for advisories gets those of the streams that the user may read.
+        let is_for_advisories = queue.is_none() && pattern.as_str().starts_with("$JS.");
+        let is_closed = !rights.has_open_subjects && !is_inbox && !is_for_advisories;
+        if self.is_off()
+            || rights.level() > Level::User
             || rights.subjects(Action::Read).any(suffices)
-            || queue.is_none() && self.matching(pattern.as_str()).is_empty()
+            || !is_closed && queue.is_none() && self.matching(pattern.as_str()).is_empty()
         {
             return Ok(());
         }
-        let is_inbox = names_inbox(pattern.as_str());
-        let (mut protected, mut allowed) =
-            (Vec::new(), Vec::from_iter(rights.subjects(Action::Read)));
+        let mut protected = Vec::from_iter(is_closed.then(|| pattern.clone()));
+        let mut allowed = Vec::from_iter(rights.subjects(Action::Read));
         for (other, stream) in self.overlapping(pattern.as_str()) {
             // Any user may add such a stream, which must not end the subscriptions of others.
             let is_advisory = stream.is_some() && other.advisory_stream().is_some();
@@ -236,7 +242,7 @@ impl ProtectedSubjects {
         let may_read = |part: &Pattern| {
             part.advisory_stream().is_some_and(|it| own.stream(Action::Read, &it).is_ok())
         };
-        protected.extend(self.advisories_of_queue(pattern, queue));
+        protected.extend(Self::advisories_of_queue(pattern, queue));
         protected.retain(|it| !may_read(it));
         let refused = protected.iter().find(|part| match queue {
             Some(_) => !allowed.iter().any(|it| it.covers(part)),
@@ -258,6 +264,7 @@ impl Protection {
             subject: self.subject.clone(),
             streams: self.streams.iter().filter(|it| it.0 == keyspace).cloned().collect(),
             is_open_inbox: false,
+            is_unnamed: false,
             about: Some((keyspace.to_owned(), stream.clone())),
         })
     }
@@ -282,7 +289,10 @@ impl Protection {
 
     fn check(&self, rights: &Rights, action: Action) -> Result<(), Denied> {
         let has_stream = |stream| check_stream(rights, action, stream).is_ok();
-        if has_subject(rights, action, &self.subject) || self.streams.iter().any(has_stream) {
+        if self.is_unnamed && rights.has_open_subjects
+            || has_subject(rights, action, &self.subject)
+            || self.streams.iter().any(has_stream)
+        {
             return Ok(());
         }
         Err(denied(action, &self.subject))
@@ -348,7 +358,28 @@ mod tests {
 
     fn protected(patterns: &[&str]) -> ProtectedSubjects {
         let granted = patterns.iter().map(|it| pattern(it)).collect();
-        ProtectedSubjects { granted, ..ProtectedSubjects::default() }
+        let auth = Arc::new(Auth { mode: AuthMode::On, ..Auth::default() });
+        ProtectedSubjects { granted, ..ProtectedSubjects::new(&auth, &StreamSubjects::default()) }
+    }
+
+    fn with_open_subjects(mut rights: Rights) -> Rights {
+        rights.has_open_subjects = true;
+        rights
+    }
+
+    #[test]
+    fn subject_that_nothing_names_is_closed() {
+        let (all, closed) = (protected(&["pay.>"]), Rights::merge(&[]));
+        let (news, any) = (all.of("news.1").unwrap(), pattern("news.*"));
+        for (rights, is_allowed) in [(closed.clone(), false), (with_open_subjects(closed), true)] {
+            let results = [
+                SubjectUse::Publish(&news).check(&rights),
+                news.check_delivery(&rights, &any),
+                all.check_subscription(&rights, &any, None),
+                all.check_subscription(&rights, &any, Some("q")),
+            ];
+            assert_eq!(results.map(|it| it.is_ok()), [is_allowed; 4]);
+        }
     }
 
     #[test]
@@ -378,7 +409,10 @@ mod tests {
     #[test]
     fn queue_member_must_be_allowed_all_its_subjects() {
         let all = protected(&["pay.>", "pay.eu.*"]);
-        let rights = Rights::merge(&[Permission::for_subjects("pay.eu.*", Action::Read)]);
+        let rights = with_open_subjects(Rights::merge(&[Permission::for_subjects(
+            "pay.eu.*",
+            Action::Read,
+        )]));
         for (text, plain, queue) in [
             ("news.>", true, true),
             ("pay.eu.*", true, true),
@@ -394,10 +428,10 @@ mod tests {
 
     #[test]
     fn stream_of_advisories_closes_no_queue() {
-        let mut all = ProtectedSubjects::default();
+        let (mut all, rights) = (protected(&[]), with_open_subjects(Rights::merge(&[])));
         let patterns = vec![pattern("$JS.EVENT.ADVISORY.CONSUMER.*.JOBS.*")];
         all.streams.insert(("team".to_owned(), Bytes::from("DEAD")), patterns);
-        assert_eq!(all.check_subscription(&Rights::merge(&[]), &pattern(">"), Some("q")), Ok(()));
+        assert_eq!(all.check_subscription(&rights, &pattern(">"), Some("q")), Ok(()));
     }
 
     #[test]

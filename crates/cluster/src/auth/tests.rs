@@ -33,7 +33,7 @@ fn role_with_users(users: usize) -> Auth {
     apply(&mut auth, &AuthChange::Grant { role: "r".into(), permission });
     for user in 0..users {
         let password = Password { hash: Secret::new("h"), stamp: 7 };
-        let (user, roles) = (user.to_string(), vec!["r".into()]);
+        let (user, roles) = (user.to_string(), vec!["r".into(), OPEN_SUBJECTS.into()]);
         apply(&mut auth, &AuthChange::AddUser { user, password, roles });
     }
     auth
@@ -66,10 +66,24 @@ fn jetstream_keyspace_has_golden_bytes_and_keeps_later_fields() {
     assert!(AuthChange::Import { records: auth.export() }.sets_jetstream_keyspace());
     apply(&mut auth, &set("default"));
     assert_eq!(tail(&auth), "");
-    auth.apply(&key, Some(&[&plain[..], b"\x04shoplater"].concat().into()), Revision(9));
+    auth.apply(&key, Some(&[&plain[..], b"\x04shop\0later"].concat().into()), Revision(9));
     apply(&mut auth, &set("default"));
-    assert_eq!(tail(&auth), "\0later");
+    assert_eq!(tail(&auth), "\0\0later");
     assert!(["", "A b", "system", "atoll.jobs"].iter().all(|it| set(it).plan(&auth).is_err()));
+}
+
+#[test]
+fn closed_subjects_and_logouts_have_golden_bytes_and_need_their_format() {
+    let mut auth = role_with_users(1);
+    let plain = auth.export()[1].1.len();
+    let revoke = AuthChange::RevokeRole { user: "0".into(), role: OPEN_SUBJECTS.into() };
+    let log_out = AuthChange::LogOut { user: "0".into(), issued_at: 9 };
+    for (change, tail) in [(revoke, "\0\0"), (log_out, "\0\x01\x09")] {
+        assert!(change.in_format(atoll_base::Feature::Logouts.format_before()).is_err());
+        apply(&mut auth, &change);
+        assert_eq!(auth.export()[1].1.slice(plain..), tail);
+        assert_eq!(Vec::from_iter(&auth.users["0"].roles), ["r"]);
+    }
 }
 
 #[test]
@@ -96,7 +110,7 @@ fn large_changes_take_several_transactions() {
     assert_eq!(apply(&mut auth, &AuthChange::DeleteRole { role: "r".into() }), 3);
     assert!(auth.roles.is_empty());
     apply(&mut auth, &import);
-    assert!(auth.users.values().all(|user| user.roles.is_empty()), "existing users stay");
+    assert!(auth.users.values().all(|user| !user.roles.contains("r")), "existing users stay");
     let records = vec![(MODE_KEY.into(), AuthMode::Off.encode())];
     assert!(AuthChange::Import { records }.plan(&auth).is_err());
 }

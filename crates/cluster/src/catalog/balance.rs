@@ -281,6 +281,7 @@ pub struct BalanceRecords {
     pub(crate) cleaned: Table<Cleaned>,
     pub(crate) schedules: Table<Schedule>,
     pub(crate) quotas: Table<Quota>,
+    pub(crate) admissions: Table<Admission>,
 }
 
 impl BalanceRecords {
@@ -302,6 +303,11 @@ impl BalanceRecords {
         let record = (NodePolicy { is_lost: true, ..self.node(id) }, Bytes::new());
         let revision = self.nodes.revision(id.0).unwrap_or(Revision::ZERO);
         self.nodes.0.insert(id.0, At { record, revision });
+    }
+
+    /// The nodes that `root` has admitted, and that have not joined yet.
+    pub fn admitted(&self) -> impl Iterator<Item = NodeId> {
+        self.admissions.iter().map(|(id, _)| NodeId(id))
     }
 
     /// The region of a node, if it names one.
@@ -417,6 +423,7 @@ impl BalanceRecords {
             RegionPolicy::KIND => self.placements.set(id, value, at),
             Cleaned::KIND => self.cleaned.set(id, value, at),
             Schedule::KIND => self.schedules.set(id, value, at),
+            Admission::KIND => self.admissions.set(id, value, at),
             Quota::KIND => self.quotas.set(id, value, at),
             _ => Ok(()),
         };
@@ -427,6 +434,20 @@ impl BalanceRecords {
 fn parse_key(key: &[u8]) -> Option<(&str, u64)> {
     let (kind, id) = str::from_utf8(key.strip_prefix(b"balance/")?).ok()?.split_once('/')?;
     Some((kind, super::record::hex(id)?))
+}
+
+/// The node with the record's id may join.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Admission;
+
+impl Kind for Admission {
+    const KIND: &'static str = "admitted";
+
+    fn write(&self, _: &mut Writer) {}
+
+    fn read(_: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self)
+    }
 }
 
 /// A node has nothing left of the shards that were dropped up to this revision.

@@ -199,8 +199,13 @@ impl StreamSubjects {
                 let text = format!("subjects {both} already feed another stream");
                 Err(Failure::new(Code::AlreadyExists, text))
             }
-            None => Ok(no_newer_below(Bytes::from_static(PREFIX), revision)),
+            None => Ok(Self::no_newer(revision)),
         }
+    }
+
+    /// The compare that holds while no stream has got subjects since `revision`.
+    pub(crate) fn no_newer(revision: Revision) -> Compare {
+        no_newer_below(Bytes::from_static(PREFIX), revision)
     }
 
     /// The compare that holds while no stream of a keyspace has got subjects since `revision`.

@@ -6,8 +6,8 @@ use atoll_base::{Code, Failure, Feature, NodeId};
 use super::region::create_keyspace;
 use super::{KeyspaceSpec, drop_keyspace, rename_with_subjects};
 use crate::auth::AuthChange;
-use crate::catalog::Catalog;
 use crate::catalog::region::RegionPolicy;
+use crate::catalog::{Catalog, StreamSubjects};
 use crate::descriptor::ReplicaMember;
 use crate::placement::is_usable;
 
@@ -71,9 +71,14 @@ impl Change {
                     let text = format!("keyspace {keyspace} is leaderless, and can't have streams");
                     return Err(Failure::new(Code::Unsupported, text));
                 }
-                return change
-                    .plan(catalog.auth())
-                    .map(|(txn, remaining)| (txn.into(), remaining > 0));
+                let change = change.in_format(catalog.format())?;
+                let (txn, remaining) = change.plan(catalog.auth())?;
+                let mut txn = TxnOp::from(txn);
+                if change.may_revoke() {
+                    change.check_revocation(catalog.auth(), catalog.stream_subjects())?;
+                    txn.compares.push(StreamSubjects::no_newer(catalog.revision()));
+                }
+                return Ok((txn, remaining > 0));
             }
         };
         Ok((txn, false))

@@ -7,11 +7,12 @@
 
 use atoll_api::{Compare, TxnOp};
 use atoll_base::member::{Member, VOTERS_MAX};
-use atoll_base::{Code, Failure, Incarnation, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Feature, Incarnation, NodeId, Role, ShardId, injected_bug};
 
-use super::txn::change;
+use super::txn::{change, set};
 use super::{delete, join, unchanged, write};
-use crate::catalog::balance::NodeMode;
+use crate::auth::AuthMode;
+use crate::catalog::balance::{Admission, NodeMode};
 use crate::catalog::{At, Catalog, NodeRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
 use crate::placement::Rules;
@@ -278,7 +279,36 @@ pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>,
         }
     }
     join(&mut txn, write(&Record::Node(new), known.map(|at| at.revision)));
+    let admissions = &catalog.balance().admissions;
+    if admissions.get(record.id.0).is_some() {
+        // Else another node could take the id after this one is removed.
+        set(&mut txn, admissions, record.id.0, None);
+    }
     Ok(Some(txn))
+}
+
+/// Plans to let a node join without a certificate, or to take that back.
+///
+/// # Errors
+/// `AlreadyExists` for a node of the cluster; as
+/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+pub fn admit(catalog: &Catalog, id: NodeId, may_join: bool) -> Result<Option<TxnOp>, Failure> {
+    catalog.format().require_feature(Feature::Admissions)?;
+    if catalog.node(id).is_some() {
+        return Err(Failure::new(
+            Code::AlreadyExists,
+            format!("node {id} is in the cluster already"),
+        ));
+    }
+    let (admissions, mut txn) = (&catalog.balance().admissions, TxnOp::default());
+    set(&mut txn, admissions, id.0, may_join.then_some(&Admission));
+    Ok((admissions.get(id.0).is_some() != may_join).then_some(txn))
+}
+
+/// Returns whether a node without a certificate needs the consent of `root` to join.
+#[must_use]
+pub fn needs_admission(catalog: &Catalog) -> bool {
+    catalog.auth().mode == AuthMode::On && catalog.format().has(Feature::Admissions)
 }
 
 /// Clears the client address of nodes that `record` replaces. Their peer address may remain,

@@ -78,6 +78,7 @@ impl Settings {
             regions: _,
             cleaned: _,
             schedules: _,
+            admissions: _,
         } = catalog.balance();
         // Added members can make a number that no new keyspace may have.
         let kept = catalog.replicas_to_keep(id).unwrap_or(replicas).min(protocol.replicas_max());

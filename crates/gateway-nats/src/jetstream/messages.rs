@@ -39,10 +39,8 @@ pub(super) struct GetRequest {
 #[serde(default)]
 struct DeleteRequest {
     seq: u64,
-    /// Without it the caller asks that the message's bytes are overwritten on disk. Here they go
-    /// when the log and the data are compacted, in both cases.
-    #[serde(rename = "no_erase")]
-    _no_erase: bool,
+    /// Without it the caller asks that the message's bytes leave the disks.
+    no_erase: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -163,7 +161,7 @@ pub(super) fn select(filter: &Option<Bytes>) -> Select {
 
 pub(super) async fn delete(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     let name = name_of(&stream);
-    let DeleteRequest { seq, mut unknown, .. } = call.request()?;
+    let DeleteRequest { seq, no_erase, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
     let config = StreamConfig::of(name, &described)?.config;
@@ -175,7 +173,12 @@ pub(super) async fn delete(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     ])?;
     match remove(&stream, &None, seq, seq + 1).await? {
         0 => Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found"))),
-        _ => Ok(json!({ "success": true })),
+        _ => {
+            let (wanted, keyspace) =
+                (&call.login.access().ctx.erasures.keyspaces, stream.keyspace().name());
+            wanted.send_if_modified(|all| !no_erase && all.insert(keyspace.to_owned()));
+            Ok(json!({ "success": true }))
+        }
     }
 }
 

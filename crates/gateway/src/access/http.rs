@@ -91,24 +91,42 @@ async fn run_recorded(login: &Login, request: Request, next: Next) -> Response {
     response.map(|body| axum::body::Body::new(CountedChunks { body, counter }))
 }
 
+/// An extension of a request for `/metrics`: whether its caller may see the names of all streams.
+#[derive(Clone, Copy)]
+pub struct SeesStreams(pub bool);
+
 /// Makes `/metrics` require a role, unless that is empty. Both ports attach the `Login` before.
 pub fn protect_metrics(routes: Router, role: &str) -> Router {
-    if role.is_empty() {
-        return routes;
-    }
     routes.route_layer(middleware::from_fn_with_state(Arc::<str>::from(role), check_metrics))
 }
 
-async fn check_metrics(State(role): State<Arc<str>>, request: Request, next: Next) -> Response {
+async fn check_metrics(State(role): State<Arc<str>>, mut request: Request, next: Next) -> Response {
     if request.uri().path() == METRICS {
         let Some(login) = request.extensions().get::<Login>().cloned() else {
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
-        if let Err(failure) = check_role(login, basic_credentials(request.headers()), &role).await {
-            return refused(&failure);
+        let basic = basic_credentials(request.headers());
+        let checked = match role.is_empty() {
+            true => sees_streams(login, basic).await,
+            false => check_role(login, basic, &role).await.map(|()| true),
+        };
+        match checked {
+            Ok(sees) => drop(request.extensions_mut().insert(SeesStreams(sees))),
+            Err(failure) => return refused(&failure),
         }
     }
     next.run(request).await
+}
+
+/// Without a role for metrics, only `root` sees the streams of a cluster that enforces users.
+async fn sees_streams(mut login: Login, basic: Option<(String, Secret)>) -> Result<bool, Failure> {
+    if login.mode() != AuthMode::On {
+        return Ok(true);
+    }
+    if let Some((user, password)) = basic.filter(|_| login.is_enforced()) {
+        login = login.with_token(&login.authenticate(&user, password).await?);
+    }
+    Ok(login.caller().is_ok_and(|it| it.rights.level() > Level::User))
 }
 
 /// A scraper can't renew a token, so it may send its password with each request.

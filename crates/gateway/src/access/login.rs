@@ -9,7 +9,7 @@ use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure};
 use atoll_client::password;
 use atoll_cluster::auth::{
-    Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord,
+    Action, Auth, AuthChange, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord,
 };
 use atoll_runtime::diagnostics::{Connection, Port, Requester, Role};
 use atoll_runtime::mutex::lock;
@@ -145,8 +145,7 @@ impl Remote {
     }
 
     fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<CallerRights>, Failure> {
-        let token = header.map(HeaderValue::as_bytes);
-        let token = token.map(|text| after_scheme(text, "Bearer ").unwrap_or(text));
+        let token = header.map(|it| without_scheme(it.as_bytes()));
         let auth = self.access.auth()?;
         if token == Some(NODE_CLAIM.as_bytes())
             && self.identity == TlsIdentity::Plain
@@ -214,7 +213,11 @@ impl Remote {
                 if !token.is_fresh() && before.is_none_or(|before| before.user.is_none()) {
                     return Err(invalid("it was not issued within 24 h of this node's clock"));
                 }
-                let stamp = auth.users.get(&token.user).map(|user| user.password.stamp);
+                let record = auth.users.get(&token.user);
+                if record.is_some_and(|it| it.is_logged_out(token.issued_at)) {
+                    return Err(invalid("its user has logged out"));
+                }
+                let stamp = record.map(|user| user.password.stamp);
                 let caller = user(&token.user).filter(|_| stamp == Some(token.stamp));
                 caller.ok_or_else(|| invalid("its user was deleted or has a new password"))
             }
@@ -242,6 +245,10 @@ impl Remote {
 pub(super) fn after_scheme<'a>(header: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
     let (name, credentials) = header.split_at_checked(scheme.len())?;
     name.eq_ignore_ascii_case(scheme.as_bytes()).then(|| credentials.trim_ascii_start())
+}
+
+fn without_scheme(token: &[u8]) -> &[u8] {
+    after_scheme(token, "Bearer ").unwrap_or(token)
 }
 
 fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
@@ -333,21 +340,32 @@ impl Login {
         };
         let record = auth.users.get(user);
         let stored = record.map(|user| user.password.clone()).unwrap_or_default();
-        let (stamp, name, verified) =
-            (stored.stamp, user.to_owned(), self.access().verified.clone());
+        let (name, verified) = (user.to_owned(), self.access().verified.clone());
         if given.expose().len() <= password::BYTES_MAX
             && (verified.contains(user, &given, &stored)
                 || self
                     .access()
                     .hash(user, move || verified.verify(&name, &given, &stored))
                     .await?)
+            && let Some(record) = record
         {
-            return Ok(Token::new(user, stamp).sign(key));
+            return Ok(Token::new(user, record).sign(key));
         }
         // An unknown name may be a password that was typed in the wrong place.
         let entry = self.entry(record.map(|_| user), "login");
         self.access().audit.refusal(&entry, "refused", &Refusal::LoginFailed.to_string());
         Err(Refusal::LoginFailed.into())
+    }
+
+    /// Ends the login of this caller's token on all nodes. A caller without a token has none.
+    pub async fn log_out(&self) -> Result<(), Failure> {
+        let (auth, _) = (self.access().auth()?, self.caller()?);
+        let text = self.token.as_ref().map(|it| without_scheme(it.as_bytes()));
+        let token =
+            text.zip(auth.token_key.as_ref()).and_then(|(text, key)| Token::verify(text, key));
+        let Some(Token { user, issued_at, .. }) = token else { return Ok(()) };
+        self.audit_change("logout", &format!("put auth/user/{user} (logged out)"));
+        self.access().client.change_auth(&AuthChange::LogOut { user, issued_at }).await.map(drop)
     }
 
     /// As [`Self::authenticate`], but waits instead of failing with `Overloaded`: NATS has no error
@@ -518,26 +536,25 @@ impl Login {
         checked: Result<(), Denied>,
         rule: impl Fn(&Rights) -> Result<(), Denied>,
     ) -> Result<(), Failure> {
-        let (code, text) = match (&caller.user, checked) {
+        let (code, denied) = match (&caller.user, checked) {
             (Some(_), Ok(())) => return Ok(()),
             (None, _) if caller.mode == AuthMode::Off => return Ok(()),
             (Some(_), Err(Denied::Malformed(failure))) if caller.mode == AuthMode::On => {
                 return Err(failure);
             }
-            (Some(user), Err(Denied::Lease(check))) => {
-                (Code::PermissionDenied, check.refusal(user).to_string())
-            }
-            (Some(user), Err(denied)) => {
-                (Code::PermissionDenied, format!("call refused: user {user} {denied}"))
-            }
-            (None, Ok(())) => (Code::Unauthenticated, LOG_IN.to_owned()),
-            (None, Err(denied)) => {
-                (Code::Unauthenticated, format!("{LOG_IN}: an anonymous caller {denied}"))
-            }
+            (Some(_), checked) => (Code::PermissionDenied, checked.err()),
+            (None, checked) => (Code::Unauthenticated, checked.err()),
         };
+        let describe = |denied: Option<Denied>| match (&caller.user, denied) {
+            (Some(user), Some(Denied::Lease(check))) => check.refusal(user).to_string(),
+            (Some(user), Some(denied)) => format!("call refused: user {user} {denied}"),
+            (None, Some(denied)) => format!("{LOG_IN}: an anonymous caller {denied}"),
+            (_, None) => LOG_IN.to_owned(),
+        };
+        let (text, logged) = (describe(denied.clone()), describe(denied.map(Denied::for_log)));
         let is_served = caller.mode == AuthMode::Observe && rule(&OBSERVED).is_ok();
         let outcome = if is_served { "observed" } else { "refused" };
-        let reason = text.trim_start_matches("call refused: ");
+        let reason = logged.trim_start_matches("call refused: ");
         self.access().audit.refusal(&self.entry(caller.user.as_deref(), call), outcome, reason);
         if is_served { Ok(()) } else { Err(Failure::new(code, text)) }
     }

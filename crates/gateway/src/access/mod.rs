@@ -103,11 +103,10 @@ impl Access {
         client: Client,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let own = config.bootstrap.member(config.node_id);
         Arc::new(Self {
             ctx,
             client,
-            peer_address: own.map_or(&config.peer_listen, |own| &own.peer).clone(),
+            peer_address: config.own_peer_address().to_owned(),
             unconfirmed_writes: config.unconfirmed_writes,
             tls_allow_anonymous: config.tls_allow_anonymous,
             etcd_keyspace: config.etcd_keyspace.clone(),

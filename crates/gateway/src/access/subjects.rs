@@ -65,7 +65,7 @@ impl Login {
         pattern: &Pattern,
         queue: Option<&str>,
     ) -> Result<(), Failure> {
-        if protected.is_empty() && protected.advisories_of_queue(pattern, queue).is_none() {
+        if protected.is_off() {
             return Ok(());
         }
         self.check("subscribe", |rights| protected.check_subscription(rights, pattern, queue))

@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use atoll_cluster::auth::Secret;
+use atoll_cluster::auth::{Secret, UserRecord};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::{digest, hmac};
@@ -17,12 +17,13 @@ pub(super) struct Token {
     /// The stamp of the user's password.
     pub(super) stamp: u64,
     /// Seconds since 1970.
-    issued_at: u64,
+    pub(super) issued_at: u64,
 }
 
 impl Token {
-    pub(super) fn new(user: &str, stamp: u64) -> Self {
-        Self { user: user.to_owned(), stamp, issued_at: now() }
+    pub(super) fn new(user: &str, record: &UserRecord) -> Self {
+        let (stamp, issued_at) = (record.password.stamp, record.next_login_at(now()));
+        Self { user: user.to_owned(), stamp, issued_at }
     }
 
     pub(super) fn sign(&self, key: &Secret) -> Secret {
@@ -70,7 +71,7 @@ mod tests {
 
     #[test]
     fn changed_token_or_key_is_rejected() {
-        let (token, key) = (Token::new("app", 7), Secret::new("key"));
+        let (token, key) = (Token::new("app", &UserRecord::default()), Secret::new("key"));
         let text = token.sign(&key).expose().as_bytes().to_vec();
         assert_eq!(Token::verify(&text, &key), Some(token));
         assert_eq!(Token::verify(&text, &Secret::new("other")), None);
@@ -86,7 +87,7 @@ mod tests {
     fn token_is_fresh_within_a_day_of_the_clock() {
         let is_fresh = |hours: i64| {
             let issued_at = now().saturating_add_signed(hours * 3600);
-            Token { issued_at, ..Token::new("app", 7) }.is_fresh()
+            Token { issued_at, ..Token::new("app", &UserRecord::default()) }.is_fresh()
         };
         assert_eq!([-25, -23, 23, 25].map(is_fresh), [false, true, true, false]);
     }
@@ -94,7 +95,7 @@ mod tests {
     #[test]
     fn fuzz_token() {
         let key = Secret::new("key");
-        let sample = Token::new("user", 1).sign(&key);
+        let sample = Token::new("user", &UserRecord::default()).sign(&key);
         atoll_fuzz::check_from([sample.expose()], |bytes| Token::verify(&bytes, &key));
     }
 }

@@ -37,6 +37,8 @@ const START_WAIT: Duration = Duration::from_secs(3);
 const DISPUTE: Duration = Duration::from_secs(5);
 /// How long all writes wait after a jump of the node's own clock, so that their dates are right.
 const OWN_JUMP_WAIT: Duration = Duration::from_secs(1);
+/// A single node that starts this long after it last ran doubts its clock.
+const DOUBTED_PAUSE_MS: u64 = 2 * 60 * 60 * 1000;
 /// A peer whose clock keeps jumping begins a dispute only this often.
 const PEER_DISPUTE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -128,6 +130,14 @@ impl Clocks {
         }
     }
 
+    /// A single node can't tell a long stop from a clock that starts ahead. So it treats both as a jump.
+    pub(super) fn resume_after(&mut self, last_run: Timestamp) {
+        let before = Offset::of(self.started, last_run);
+        if self.basis.ms_after(before) > DOUBTED_PAUSE_MS {
+            self.transition = Some(Transition::new(self.started, before, self.basis));
+        }
+    }
+
     /// Compares the clocks of the reachable peers. One that is unknown counts as this node's.
     pub(super) fn compare(&mut self, now: Time, seen: Observation, peers: &Peers) {
         let own = Offset::of(now, seen.wall);
@@ -170,7 +180,7 @@ impl Clocks {
             self.trust = Steady::new(trust);
             self.is_wrong = Steady::new(is_wrong);
             if majority.is_some() {
-                self.transition = Transition::of_peers(now, wanted, &confirmed);
+                self.transition = Transition::of_peers(now, wanted, &confirmed).or(self.transition);
             }
         }
         self.was_confirmed |= majority.is_some();

@@ -136,6 +136,11 @@ impl Monitor {
         }
     }
 
+    /// Tells a node without peers when it last ran. Call it before the first observation.
+    pub fn resume_after(&mut self, last_run: Timestamp) {
+        self.clocks.resume_after(last_run);
+    }
+
     /// How often to call [`Self::observe`].
     #[must_use]
     pub fn interval(&self) -> Duration {

@@ -273,7 +273,7 @@ impl LoadSample {
         self.keys.push_back(Bytes::copy_from_slice(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
     }
 
-    /// The median key. `None` when a split would not spread the load: one key has half of it, or
+    /// The shortest key that halves the samples. `None` when a split would not spread the load: one key has half of it, or
     /// it moves through the keys in order.
     pub(crate) fn split_key(&self) -> Option<Bytes> {
         if self.keys.len() < SAMPLES {
@@ -286,7 +286,9 @@ impl LoadSample {
         }
         keys.sort_unstable();
         let has_hot_key = keys.chunk_by(|a, b| a == b).any(|same| same.len() >= SAMPLES / 2);
-        (!has_hot_key).then(|| keys[SAMPLES / 2].clone())
+        let median = keys[SAMPLES / 2];
+        let before = keys.iter().rfind(|it| **it < median)?;
+        (!has_hot_key).then(|| atoll_base::ordkey::separator(before, median))
     }
 }
 

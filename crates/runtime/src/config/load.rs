@@ -13,6 +13,11 @@ use super::deprecated::{self, REMOVED};
 use super::table::{Kind, NodeConfig, SETTINGS, SettingText};
 use super::{Bootstrap, Member};
 
+/// Variables that are no settings: those of clients, and those that `atoll` sets for its commands.
+const OTHER_VARIABLES: &str = "config endpoints keyspace user password_file context contexts_file \
+    client_name guard guard_ids lock lock_token lock_session stream offset partition subject key \
+    failures schedule due dev_console bin";
+
 /// Where a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
@@ -138,6 +143,43 @@ pub fn load_trial(
         name => environment(name),
     };
     Some(gather(flags, environment, &settings.into(), Path::new("--or-trial")))
+}
+
+/// Checks the names of the environment's variables. A misspelled setting would silently have its
+/// default, with which a node may found a cluster of its own, or serve without TLS.
+///
+/// # Errors
+/// The first name that begins with `ATOLL_` and means nothing.
+pub fn check_variables(names: impl IntoIterator<Item = String>) -> Result<(), ConfigError> {
+    let settings = SETTINGS.iter().map(|it| it.name).chain(deprecated::names()).map(variable);
+    let others = OTHER_VARIABLES.split_whitespace().map(variable);
+    let known = Vec::from_iter(settings.chain(others));
+    let is_unknown = |name: &String| {
+        // A node that a test starts inherits the variables of the test.
+        name.to_ascii_uppercase().starts_with("ATOLL_")
+            && !name.starts_with("ATOLL_TEST_")
+            && !known.contains(name)
+            && !is_service_link(name)
+    };
+    let Some(name) = names.into_iter().find(is_unknown) else { return Ok(()) };
+    let nearest =
+        known.iter().min_by_key(|it| strsim::damerau_levenshtein(it, &name.to_uppercase()));
+    Err(ConfigError::Conflict(format!(
+        "the variable {} is no setting; the nearest one is {}",
+        name.escape_debug(),
+        nearest.expect("there are settings")
+    )))
+}
+
+/// Whether Kubernetes or Docker sets this variable for a service whose name begins with `atoll`.
+fn is_service_link(name: &str) -> bool {
+    let words = Vec::from_iter(name.split('_'));
+    words.last() == Some(&"PORT")
+        || words.windows(2).any(|pair| match pair {
+            ["SERVICE", "HOST" | "PORT"] => true,
+            ["PORT", number] => number.parse::<u16>().is_ok(),
+            _ => false,
+        })
 }
 
 fn file_path(flags: &ArgMatches, environment: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {

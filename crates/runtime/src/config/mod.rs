@@ -15,7 +15,7 @@ mod value;
 
 pub use bootstrap::{Bootstrap, Member};
 pub use load::load;
-pub use load::{ConfigError, is_loopback, load_flags, load_trial, matches_of};
+pub use load::{ConfigError, check_variables, is_loopback, load_flags, load_trial, matches_of};
 pub use retention::Retention;
 #[cfg(test)]
 pub(crate) use table::SETTINGS;

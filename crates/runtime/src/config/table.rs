@@ -100,6 +100,12 @@ pub struct SettingText {
 }
 
 impl NodeConfig {
+    /// The address at which other nodes reach this one.
+    #[must_use]
+    pub fn own_peer_address(&self) -> &str {
+        self.bootstrap.member(self.node_id).map_or(&self.peer_listen, |own| &own.peer)
+    }
+
     /// Threads that serve connections.
     pub fn network_threads(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -223,7 +229,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some(""),
         "any text",
         "While users are enabled, /metrics needs a user with this role or root. If empty, it needs \
-         no login.",
+         no login, but only root sees streams.",
         |c, v| {
             v.clone_into(&mut c.metrics_role);
             Ok(())

@@ -204,7 +204,8 @@ fn documentation_matches_the_table() {
          `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \
          times as\n\
          `200ms`, `10s`, `5m`; `1.5Gi`, `1m30s` and `5 minutes` work too. In the file, a\n\
-         list may be an array, and a key may be spelled like its flag.\n\n\
+         list may be an array, and a key may be spelled like its flag. An unknown key or\n\
+         `ATOLL_` variable is refused, except those of clients and of Kubernetes's services.\n\n\
          | setting | default | allowed | description |\n|---|---|---|---|\n",
     );
     for s in SETTINGS {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use atoll_base::checksum::crc32c;
 use atoll_base::{NodeId, ShardId};
-use atoll_client::diagnostics::keys_text;
 use atoll_wire::v1 as pb;
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -114,7 +113,7 @@ impl Events {
             kind = event.kind,
             text = event.text,
             keyspace = keys.map(|keys| &*keys.keyspace),
-            keys = keys.map(|keys| keys_text(keys, atoll_text::escaped)),
+            keys = keys.map(super::keys::logged),
             user = from.map(|it| &*it.user),
             address = from.map(|it| &*it.address),
             name = from.map(|it| &*it.name),

@@ -202,6 +202,13 @@ pub(super) fn name_of(shard: ShardId, body: &RequestBody) -> Option<&'static str
     request.name.filter(|_| is_command || shard != ShardId::SYSTEM)
 }
 
+/// Describes keys for the log or a trace, whose readers need no permission.
+pub(super) fn logged(keys: &pb::RequestKeys) -> String {
+    // The name of a stream is no secret.
+    let escape = if keys.stream { atoll_text::escaped } else { atoll_base::secret::key_prefix };
+    atoll_client::diagnostics::keys_text(keys, escape)
+}
+
 #[cfg(test)]
 mod tests {
     use atoll_api::{Command, KeyValue, LoadOp};

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use atoll_client::diagnostics::keys_text;
 use atoll_wire::v1 as pb;
 
 use crate::mutex::lock;
@@ -55,7 +54,7 @@ fn log(it: pb::SlowRequest, not_logged: u64) {
         api = it.api,
         call = it.call,
         keyspace = it.keys.as_ref().map(|keys| &*keys.keyspace),
-        keys = it.keys.as_ref().map(|keys| keys_text(keys, atoll_text::escaped)),
+        keys = it.keys.as_ref().map(super::keys::logged),
         user = from.user,
         address = from.address,
         name = from.name,

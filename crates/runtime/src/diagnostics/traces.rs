@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_base::NodeId;
-use atoll_client::diagnostics::keys_text;
 use atoll_wire::v1 as pb;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Span as _, SpanKind, Status, Tracer as _, TracerProvider as _};
@@ -116,10 +115,7 @@ fn attributes(it: pb::SlowRequest) -> impl Iterator<Item = KeyValue> {
     let texts = [
         ("db.system.name", "atoll".to_owned()),
         ("db.operation.name", it.call),
-        (
-            "atoll.keys",
-            it.keys.as_ref().map(|it| keys_text(it, atoll_text::escaped)).unwrap_or_default(),
-        ),
+        ("atoll.keys", it.keys.as_ref().map(super::keys::logged).unwrap_or_default()),
         ("db.namespace", it.keys.unwrap_or_default().keyspace),
         ("error.type", it.failure),
         ("user.name", from.user),

@@ -63,6 +63,7 @@ mod bootstrap;
 mod catalog;
 mod dev_faults;
 mod disk;
+mod erasures;
 mod health;
 mod in_process_endpoint;
 mod limits;

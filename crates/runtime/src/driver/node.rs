@@ -180,7 +180,7 @@ impl Node {
             .map(|(id, lane)| threads::lane::start(lane, id, ctx.clone()))
             .collect::<Result<Vec<_>, _>>()
             .map_err(StartError::Thread)?;
-        let peer_server = serve_peers(&ctx, peers, peer_routes);
+        let peer_server = serve_peers(config, &ctx, peers, peer_routes);
         let founding =
             begin(config.clone(), ctx.clone(), folder.clone(), identity, initial_members);
         let founding = spawn(Scope::Shared("the bootstrap task"), founding);
@@ -257,6 +257,9 @@ fn monitor_health(config: &NodeConfig, ctx: &Arc<NodeContext>) -> tokio::task::J
     let has_peers = config.bootstrap.members.len() > 1
         || config.is_joining()
         || shards.iter().flat_map(|it| &it.members).any(|it| it.node != ctx.node);
+    if !has_peers {
+        ctx.health.resume_after_last_run();
+    }
     let first = ctx.health.current().borrow().clone();
     ctx.lanes.broadcast(|| Input::Health(first.clone()));
     // The first compaction must not cut what was kept for a node that is down.
@@ -269,12 +272,22 @@ fn monitor_health(config: &NodeConfig, ctx: &Arc<NodeContext>) -> tokio::task::J
 
 /// Accepts the links and calls of other nodes.
 fn serve_peers(
+    config: &NodeConfig,
     ctx: &Arc<NodeContext>,
     listener: TcpListener,
     routes: Routes,
 ) -> tokio::task::JoinHandle<()> {
     let receiver = Receiver::new(ctx.links.clone()).with_node_token(ctx.node_token.clone());
     let receiver = receiver.with_routes(routes).telling(is_new(ctx));
+    // Without TLS, the port gives all rights to any process of this machine.
+    let (stays_open, ctx) = (config.tls.is_some() || config.insecure_listen, Arc::downgrade(ctx));
+    let needs_no_peers = |catalog: &atoll_cluster::Catalog| {
+        atoll_cluster::plan::members::needs_admission(catalog)
+            && catalog.nodes().count() + catalog.balance().admitted().count() == 1
+    };
+    let receiver = receiver.closed_while(move || {
+        !stays_open && ctx.upgrade().is_some_and(|ctx| ctx.catalog.with(needs_no_peers))
+    });
     spawn(Scope::Shared("the peer server"), receiver.serve(listener))
 }
 
@@ -466,6 +479,7 @@ pub(super) fn ctx(
         pause: Pause::default(),
         isolation: Default::default(),
         quotas: Default::default(),
+        erasures: Default::default(),
         stream_stats: StreamStats::default(),
         snapshots: Default::default(),
         disk_capacity: Default::default(),

@@ -89,6 +89,8 @@ pub struct NodeContext {
     /// The nodes that `atoll dev` has isolated.
     pub isolation: Isolation,
     pub(super) quotas: QuotaState,
+    /// The requests to erase deleted values.
+    pub erasures: super::erasures::Erasures,
     /// The metrics of streams.
     pub stream_stats: StreamStats,
     /// Limits the rate of outgoing snapshots.
@@ -105,6 +107,16 @@ pub struct NodeContext {
 }
 
 impl NodeContext {
+    /// Removes the files of the log that hold anything which was written before this call.
+    ///
+    /// # Errors
+    /// If the disk is full, or a replica keeps its entries.
+    pub async fn erase_log(&self) -> Result<(), Failure> {
+        let result = self.erasures.request();
+        self.log.nudge();
+        result.await
+    }
+
     /// The command for a compaction by etcd's clients or settings.
     pub fn etcd_compaction(&self, revision: atoll_base::Revision) -> Op {
         match self.catalog.with(Catalog::format).has(Feature::EtcdCompactions) {

@@ -19,8 +19,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_base::Feature;
 use atoll_client::{
-    Client, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData, Loader, NodeId,
-    Revision,
+    Client, Code, Failure, JobId, JobResults, KeyValue, Keys, KeyspaceSpec, LoadData, Loader,
+    NodeId, Revision,
 };
 use atoll_cluster::job::JobRegions;
 use atoll_cluster::plan::check_room;
@@ -130,6 +130,8 @@ pub(super) struct OutputKeyspace<'a> {
     pub(super) parts: &'a [TaskResult],
     pub(super) cuts: &'a [Bytes],
     pub(super) lines: LineFormat,
+    /// The lines of all parts, unless several of them may have one key.
+    pub(super) keys_expected: Option<u64>,
     pub(super) regions: &'a JobRegions,
     pub(super) client: &'a Client,
     pub(super) runtime: &'a Handle,
@@ -147,10 +149,24 @@ impl OutputKeyspace<'_> {
         spec.replicas = self.regions.replicas;
         let created = self.client.create_keyspace_in(&spec, None, &self.regions.policy);
         self.runtime.block_on(created).map_err(refused)?;
-        self.load(&spec.name).inspect_err(|_| {
+        self.load(&spec.name).and_then(|()| self.check_keys(&spec.name)).inspect_err(|_| {
             // The next attempt may need the room. If this fails, it is dropped when the job ends.
             let _ = self.runtime.block_on(self.client.drop_keyspace(&spec.name));
         })
+    }
+
+    /// Fails if a line has replaced another one of its key.
+    fn check_keys(&self, name: &str) -> Result<(), JobError> {
+        let Some(lines) = self.keys_expected else { return Ok(()) };
+        let count = async { self.client.keyspace(name).scan(Keys::all()).count().await };
+        let keys = self.runtime.block_on(count).map_err(refused)?;
+        if keys >= lines {
+            return Ok(());
+        }
+        Err(JobError::Function(format!(
+            "the output has {lines} lines, but only {keys} different keys: write it to files, or keep \
+             the last line of each key with --last-wins"
+        )))
     }
 
     fn load(&self, name: &str) -> Result<(), JobError> {

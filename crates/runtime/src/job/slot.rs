@@ -31,6 +31,8 @@ pub(super) struct Slot {
     pub(super) claim: ClaimRecord,
     /// Results of other tasks that this one reads.
     pub(super) inputs: Vec<ResultLocation>,
+    /// The lines of those inputs that are parts of the output.
+    input_lines: u64,
     /// Records that those tasks skipped.
     skipped: Vec<String>,
     cuts: Vec<Bytes>,
@@ -54,6 +56,10 @@ impl Slot {
             job,
             task,
             claim,
+            input_lines: inputs
+                .iter()
+                .filter_map(|it| Some(state.done.get(&it.task)?.0.part.lines))
+                .sum(),
             inputs,
             skipped,
             cuts,
@@ -139,6 +145,8 @@ impl Slot {
                     parts: &self.open_inputs(),
                     cuts: &self.cuts,
                     lines: LineFormat::of(&self.job.functions),
+                    keys_expected: (!self.job.functions.allows_repeated_keys())
+                        .then_some(self.input_lines),
                     regions: &self.job.regions,
                     client: &self.client,
                     runtime: &self.runtime,

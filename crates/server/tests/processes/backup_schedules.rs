@@ -308,7 +308,8 @@ async fn schedule_needs_root_and_its_encrypted_backups_no_user() {
     assert!(complete(&target, location, &[]).await.iter().any(|it| it["kind"] == "incremental"));
     let restore = format!("backup restore {location}/{last}");
     expect(&target, &restore, 2, "--identity").await;
-    expect(&target, &format!("{restore} --identity=key"), 0, "users and roles").await;
+    expect(&target, &format!("{restore} --identity=key --without-auth"), 0, "users and roles")
+        .await;
     assert_eq!(done(&target, &["get", "key"]).await.trim(), "second");
 
     let file = folder.path().join(&last).join("users");

@@ -317,7 +317,7 @@ async fn text_keys_spread_over_requested_shards() {
     settled(&client, "t has four shards", |all| all.len() == 6).await;
     let shards = client.describe_keyspace("t").await.expect("it exists").shards;
     let starts: Vec<_> = shards.into_iter().map(|d| d.start).collect();
-    assert_eq!(starts, ["", "user0250", "user0500", "user0750"]);
+    assert_eq!(starts, ["", "user025", "user05", "user075"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

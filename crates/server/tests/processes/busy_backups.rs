@@ -203,7 +203,7 @@ async fn backup_ends_although_a_keyspace_is_replaced_in_every_attempt() {
     assert!(warning.starts_with("keyspace result is left out"), "{warning}");
 
     client.keyspace("default").delete("kept").await.unwrap();
-    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    backup.allow_incomplete().restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
     assert!(cluster.client(LONG).await.keyspace("default").get("kept").await.unwrap().is_some());
 }
 

@@ -27,7 +27,7 @@ async fn own_keyspaces_refuse_writes_of_users() {
             "put KEY x",
             "put KEY x --ttl 9",
             "delete KEY",
-            "delete --all",
+            "delete --all --yes",
             "import in.jsonl --restart",
         ] {
             let line = format!("{} -k {name}", command.replace("KEY", key));

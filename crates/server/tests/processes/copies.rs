@@ -83,8 +83,8 @@ async fn export_keeps_expiry_times_counters_and_sets() {
     let (code, said) = cluster.run(&["import", "-k", "raft", "leaderless.csv"]).await;
     assert!(code != 0 && said.contains("--protocol leaderless"), "{said}");
 
-    let said = done(&cluster, &["export", "--format=csv"]).await;
-    assert!(said.contains("key,value\nleased,\n") && said.contains("--lease-times"), "{said}");
+    let said = done(&cluster, &["export", "--format=csv", "--ignore-leases"]).await;
+    assert!(said.contains("key,value\nleased,\n"), "{said}");
     done(&cluster, &["export", "--lease-times", "leased.csv"]).await;
     done(&cluster, &["import", "-k", "raft", "leased.csv"]).await;
     check_lease_became_ttl(&client.keyspace("raft")).await;

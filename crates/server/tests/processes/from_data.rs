@@ -74,6 +74,8 @@ async fn runbook_makes_a_new_cluster_from_one_of_three_folders() {
         include_str!("../../../../docs/backup.md").split_once("## After losing").unwrap();
     for line in runbook.lines().filter_map(|line| line.trim().strip_prefix("$ atoll ")) {
         let mut step = command(old.folder());
+        std::fs::write(old.folder().join("pw"), PASSWORD).unwrap();
+        step.envs([("ATOLL_USER", "root"), ("ATOLL_PASSWORD_FILE", "pw")]);
         let output =
             step.args(line.split(' ')).env("ATOLL_ENDPOINTS", new.endpoints()).output().unwrap();
         said += &String::from_utf8_lossy(&output.stderr);

@@ -39,7 +39,7 @@ async fn new_keys_go_in_batches_and_overwrites_one_by_one() {
     let keyspace = client.keyspace("default");
     let input = cluster.folder().join("in.csv");
     std::fs::write(&input, rows(5000, "old") + &format!("{},last\n", key(4999))).unwrap();
-    assert_eq!(cluster.run(&["import", "in.csv"]).await.0, 0);
+    assert_eq!(cluster.run(&["import", "in.csv", "--last-wins"]).await.0, 0);
     let all = stored(&keyspace).await;
     assert_eq!(all.len(), 5000);
     assert!(revisions(&all) < 4000, "{} revisions", revisions(&all));

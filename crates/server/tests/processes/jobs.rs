@@ -196,17 +196,16 @@ async fn commands_report_failures_skipped_records_and_output() {
 
     // The first warning comes before the job runs, and the second from a task.
     fs::create_dir(cluster.folder().join("tables")).expect("a folder");
-    for name in ["tables/a", "tables/b"] {
-        fs::write(cluster.folder().join(name), "x,1\ny,2\n").expect("a file");
+    // Only the tasks look at a file after the fourth.
+    for name in ["a", "b", "c", "d", "e"] {
+        let text = if name == "e" { "x,1\ny,2\n" } else { "x\t1\n" };
+        fs::write(cluster.folder().join("tables").join(name), text).expect("a file");
     }
     for place in ["run", "local"] {
-        let said = done(&cluster, &["job", place, "count", "--input=tables"]);
-        for name in ["a", "b"] {
-            let warning = format!("warning: tables/{name} seems to be a table");
-            assert_eq!(said.matches(&warning).count(), 1, "{said}");
-        }
-        let (code, said) = run(&cluster, &["job", place, "sum", "--input=tables"]);
-        assert!(code != 0 && said.matches("warning: tables/a ").count() == 1, "{said}");
+        let (code, said) = run(&cluster, &["job", place, "count", "--input=tables"]);
+        assert!(code != 0 && said.contains("tables/e seems to be a table"), "{said}");
+        let said = done(&cluster, &["job", place, "count", "--input=tables", "--as-is"]);
+        assert!(said.contains("x\t4\nx,1\t1\n"), "{said}");
     }
 
     let keyspace = client.keyspace("default");

@@ -70,7 +70,8 @@ async fn maps_run_at_their_shards_and_read_a_snapshot() {
 
     // Each part ends with a key of the first one.
     let reduce = r"cat; printf '0\t%s\n' $mapreduce_task_partition";
-    let job = Job::programs("cat", Some(reduce)).parts(3).input("keyspace:in");
+    let job =
+        Job::programs("cat", Some(reduce)).parts(3).input("keyspace:in").option("last-wins", "");
     let job = client.jobs().run(job.output("keyspace:mixed")).await.expect("it is accepted");
     within("the job", LONG, job.done()).await.expect("it finishes");
     let mixed = pairs(&client, "mixed").await;
@@ -136,7 +137,7 @@ async fn output_keyspace_is_complete_or_absent() {
     let mut cluster = Cluster::start(1, &["--job-programs"]).await;
     let client = cluster.client(LONG).await;
     let run = async |map: &str, output: &str| {
-        let job = Job::programs(map, None).input("keyspace:default");
+        let job = Job::programs(map, None).input("keyspace:default").option("last-wins", "");
         client.jobs().run_with(job.output(format!("keyspace:{output}")), 1).await
     };
     let job = run(r"printf 'b\t1\na\nb\t2'", "unsorted").await.expect("it is accepted");

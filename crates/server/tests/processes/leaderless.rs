@@ -343,7 +343,7 @@ async fn deletes_remove_counters_and_sets() {
     carts.write_all(keys[10..].iter().map(|key| insert(key)).collect()).await.unwrap();
     carts.put(keys[0].clone(), "v").await.unwrap();
     for expected in ["65 deleted", "0 deleted"] {
-        let said = done(cluster, &["delete", "-k=carts", "--all"]).await;
+        let said = done(cluster, &["delete", "-k=carts", "--all", "--yes"]).await;
         assert!(said.starts_with(expected), "{said}");
     }
     for kind in ["counter", "set"] {

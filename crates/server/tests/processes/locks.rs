@@ -187,10 +187,10 @@ const CHANGES: &[&str] = &[
     "stream cancel mail 1",
     "stream run-now mail 2",
     "stream pause outbox sender",
-    "stream consume mail --as=sender -n 1",
+    "stream consume mail --as=sender -n 1 --ack",
     "stream purge mail --yes",
     "stream redrive mail",
-    "stream delete mail",
+    "stream delete mail --yes",
     "role add readers",
     "cluster balance off",
 ];

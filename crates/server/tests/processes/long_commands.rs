@@ -108,7 +108,7 @@ async fn long_commands_stay_with_their_keyspace_or_fail() {
         let shop = client.keyspace("shop");
         let mut import = Running::start(&cluster, "import - --format jsonl --parallel 1");
         let mut publish = Running::start(&cluster, "stream publish lines --lines");
-        let consume = Running::start(&cluster, "stream consume jobs --as c");
+        let consume = Running::start(&cluster, "stream consume jobs --as c --ack");
         let bench = Running::start(&cluster, "bench put --clients 1 --keys 1 --duration 1h");
         import.write(&records(0..100));
         publish.write("first\n");

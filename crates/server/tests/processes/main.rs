@@ -29,6 +29,7 @@ mod coordination;
 mod copies;
 mod damage;
 mod dead_member;
+mod defaults;
 mod dev;
 mod diagnostics;
 mod disk_full;

@@ -40,7 +40,7 @@ async fn flags_take_effect_or_are_refused() {
         ("stream publish last x --id=", 2, "--id is empty"),
         ("stream publish last x", 0, ""),
         ("stream publish last y", 0, ""),
-        ("stream read last --from 1", 0, "1 messages were removed"),
+        ("stream read last --from 1 --skip-removed", 0, "1 messages were removed"),
     ] {
         expect(&cluster, line, code, text).await;
     }

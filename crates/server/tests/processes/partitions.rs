@@ -181,17 +181,17 @@ async fn commands_and_backups_use_the_visible_name() {
         ("stream update s --max-bytes=1000", 0, ""),
         ("stream info s", 0, "of at most 2000, 2 partitions"),
         ("backup create saved", 0, ""),
-        ("stream delete s", 0, ""),
+        ("stream delete s --yes", 0, ""),
         ("stream info s", 1, "stream s not found"),
         ("stream create s --partitions=3", 0, ""),
         ("backup restore saved --replace", 0, ""),
         ("stream redrive s", 0, "1 dead letters"),
-        ("stream consume s --as=c -n2", 0, "two\none\n"),
+        ("stream consume s --as=c -n2 --ack", 0, "two\none\n"),
         ("stream publish s again --key=a", 0, ""),
         ("stream consume s --as=held --hold=1m -n0", 0, ""),
         ("stream consume s --as=held --prefetch=1 -n0", 0, ""),
         ("stream delete s --consumer=held", 0, ""),
-        ("stream consume s --as=c -n1", 0, "again"),
+        ("stream consume s --as=c -n1 --ack", 0, "again"),
         ("stream delete s --consumer=c", 0, ""),
         ("stream publish s three --key=a", 0, "partition 1, offset 5"),
     ] {
@@ -214,7 +214,7 @@ async fn commands_and_backups_use_the_visible_name() {
     expect_local(&cluster, &line, 0, "");
     cluster.start_node(1);
     cluster.ready().await;
-    expect(&cluster, "stream delete s", 0, "").await;
+    expect(&cluster, "stream delete s --yes", 0, "").await;
     expect(&cluster, "backup restore offline --replace", 0, "").await;
     assert_eq!(read_all(&client.stream("s")).await, [(Some(1), 5, "three".into())]);
     cluster.check_sound();

@@ -100,7 +100,8 @@ async fn commands_read_the_past_and_name_what_they_refuse() {
         r#""undo_window_seconds":3600"#,
     )
     .await;
-    expect(&cluster, "keyspace history short --keep 1d --revisions 1", 0, "none").await;
+    expect(&cluster, "keyspace history short --keep 1d --revisions 1 --undo-window 0s", 0, "none")
+        .await;
     for _ in 0..5 {
         expect(&cluster, "put -k short a 2", 0, "").await;
     }

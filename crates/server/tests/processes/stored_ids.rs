@@ -107,7 +107,7 @@ async fn check_library(client: &Client, Stored { name, position, job }: &Stored)
 async fn check_cli_and_json(cluster: &Cluster, Stored { name, position, job }: &Stored) {
     for line in [
         format!("stream read -k shop {name} --from {position}"),
-        format!("stream consume -k shop {name} --as c --from {position}"),
+        format!("stream consume -k shop {name} --as c --from {position} --ack"),
         format!("stream cancel -k shop {name} {job}"),
         format!("stream retry -k shop {name} {job}"),
     ] {

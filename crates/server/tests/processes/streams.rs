@@ -87,7 +87,7 @@ async fn killed_worker_loses_its_message_to_another_one() {
 
     let said = shell.run(3, &["stream", "create", "jobs"]).await;
     assert!(said.contains("stream jobs already exists with other options"), "{said}");
-    shell.run(0, &["stream", "delete", "jobs"]).await;
+    shell.run(0, &["stream", "delete", "jobs", "--yes"]).await;
     let said = shell.run(1, &["stream", "read", "jobs"]).await;
     assert!(said.contains("stream jobs not found"), "{said}");
 }
@@ -119,7 +119,7 @@ async fn subjects_and_delays_survive_a_restart() {
             expected
         );
     }
-    assert_eq!(run(&cluster, 0, "stream consume jobs --as mailer -n 2").await, "now\nsoon\n");
+    assert_eq!(run(&cluster, 0, "stream consume jobs --as mailer -n 2 --ack").await, "now\nsoon\n");
     let said = run(&cluster, 0, "stream info jobs -o json").await;
     assert!(said.contains(r#""delayed":1"#) && said.contains(r#"["jobs.>","other"]"#), "{said}");
     assert!(said.contains(r#""retrying":0"#) && said.contains(r#""paused":0"#), "{said}");
@@ -232,7 +232,7 @@ async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
     let said = done(&target, &["stream", "info", "jobs", "-o", "json"]).await;
     assert!(said.contains(r#""messages":3"#) && said.contains(r#""max_messages":3"#), "{said}");
     for (consumer, count, bodies) in [("b", "1", "last\n"), ("a", "2", "bad\nlast\n")] {
-        let consume = ["stream", "consume", "jobs", "--as", consumer, "-n", count];
+        let consume = ["stream", "consume", "jobs", "--as", consumer, "-n", count, "--ack"];
         assert_eq!(done(&target, &consume).await, bodies);
     }
 }
@@ -331,7 +331,7 @@ async fn names_are_taken_as_typed_unless_only_the_decoded_one_exists() {
         ("create am9icw== --work --base64", ""),
         ("publish jobs --base64 /wA=", "offset 1"),
         ("read jobs --hex", "ff00"),
-        ("consume jobs --as work --base64 -n 1", "/wA="),
+        ("consume jobs --as work --base64 -n 1 --ack", "/wA="),
         ("pause jobs work", "consumer work: paused"),
         ("resume jobs 776f726b --hex", "not paused"),
         ("publish 6a6f6273 --hex 00", "offset 2"),

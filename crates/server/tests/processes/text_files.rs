@@ -77,7 +77,7 @@ async fn exports_are_imported_without_flags_and_formulas_are_reported() {
     }
     for format in ["jsonl", "csv", "tsv"] {
         let said = done(&cluster, &["export", "saved", "--format", format]).await;
-        assert_eq!(said.contains("run 1 cells as formulas"), format != "jsonl", "{said}");
+        assert_eq!(said.contains("1 rows would be formulas"), format != "jsonl", "{said}");
         keyspace
             .delete_range(Keys::from("a"), atoll_client::Previous::Drop)
             .await
@@ -88,7 +88,12 @@ async fn exports_are_imported_without_flags_and_formulas_are_reported() {
         }
     }
     let args = ["export", "--format=csv", "--escape-formulas", "--from=a", "--to=c"];
-    assert_eq!(piped(&cluster, &args, b""), "key,value\na,'=1+1\nb,-1.5\n");
+    assert_eq!(
+        piped(&cluster, &args, b""),
+        "key,value,atoll_expires_at,atoll_type\na,'=1+1,,escaped\nb,-1.5,,\n"
+    );
+    let args = ["export", "--format=csv", "--escape-formulas=false", "--from=a", "--to=c"];
+    assert_eq!(piped(&cluster, &args, b""), "key,value\na,=1+1\nb,-1.5\n");
 
     fs::create_dir_all(cluster.folder().join("volume/lost+found")).expect("a folder");
     done(&cluster, &["backup", "create", "volume"]).await;

@@ -58,7 +58,7 @@ async fn check_contents(cluster: &Cluster) {
     assert_eq!(get("default", "versions/x").await.version, 20);
     assert!(get("default", "leased").await.lease.is_some());
     for (keyspace, expected) in EXPORTS {
-        done(cluster, &["export", "-k", keyspace, "export.jsonl"]).await;
+        done(cluster, &["export", "-k", keyspace, "export.jsonl", "--ignore-leases"]).await;
         let export = std::fs::read(cluster.folder().join("export.jsonl")).expect("the export");
         assert_eq!(digest(export), expected, "keyspace {keyspace}");
     }
@@ -118,12 +118,16 @@ fn check_format_2_contents(cluster: &Cluster) {
     assert_eq!(stdout(cluster, "set elements -k weak tags --copies quorum"), "red\n");
     assert_eq!(digest(stdout(cluster, "stream read events --from 1")), EVENTS);
     let user = json(&stdout(cluster, "user list -o json"));
-    assert!(user["user"] == "app" && user["roles"][0] == "reader", "{user}");
+    assert!(
+        user["user"] == "app"
+            && user["roles"] == serde_json::json!(["atoll.open-subjects", "reader"]),
+        "{user}"
+    );
 }
 
 /// The consumer continues after its last acknowledged message.
 fn check_format_2_consumer(cluster: &Cluster) {
-    assert_eq!(stdout(cluster, "stream consume jobs --as w -n 5"), "11\n12\n13\n14\n15\n");
+    assert_eq!(stdout(cluster, "stream consume jobs --as w -n 5 --ack"), "11\n12\n13\n14\n15\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

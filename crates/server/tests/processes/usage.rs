@@ -64,7 +64,7 @@ fn empty_variables(sh: &Shell<'_>) {
     sh.fails(&["txn", r#"{"then":[{"delete":{"prefix":""}}]}"#], 2, &["empty"]);
     assert_eq!(sh.text(&["scan", "--count"]), "1\n");
     sh.fails(&["keyspace", "drop", "t"], 2, &["--yes"]);
-    sh.text(&["delete", "--all"]);
+    sh.text(&["delete", "--all", "--yes"]);
 }
 
 /// Runs a command into a reader that leaves after the first byte.
@@ -147,7 +147,7 @@ fn files(sh: &Shell<'_>) {
     write("secret.csv", b"");
     let only_owner = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(path("secret.csv"), only_owner).expect("it is ours");
-    sh.text(&["export", "secret.csv"]);
+    sh.text(&["export", "secret.csv", "--ignore-leases"]);
     let mode = std::fs::metadata(path("secret.csv")).expect("it is there").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
@@ -220,7 +220,7 @@ async fn imports(sh: &Shell<'_>) {
     process.send(Signal::Interrupt);
     assert_eq!(process.exit_code(LONG).await, 6, "{}", process.said());
     assert!(process.said().contains("records are stored"), "{}", process.said());
-    sh.text(&["delete", "--all", "-k", "t"]);
+    sh.text(&["delete", "--all", "--yes", "-k", "t"]);
     sh.fails(&import, 2, &["no longer in the keyspace", "--restart"]);
     sh.text(&["keyspace", "drop", "t", "--yes"]);
     sh.text(&["keyspace", "create", "t"]);

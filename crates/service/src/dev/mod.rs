@@ -208,6 +208,8 @@ fn configure(args: &DevArgs, i: u16, folder: &Path) -> anyhow::Result<NodeConfig
     config.nats_monitor_listen =
         optional_address("--nats-monitor-port", args.nats_monitor_port, i)?;
     config.node_id = NodeId(u64::from(i) + 1);
+    // The console reaches the nodes as one of them, so even a single node needs its peer port.
+    config.insecure_listen = true;
     config.data = folder.join(format!("node-{}", config.node_id));
     (config.listen, config.peer_listen, config.http_listen) = (listen, peer_listen, http_listen);
     Ok(config)

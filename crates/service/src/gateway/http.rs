@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_gateway::accept::accept_all;
-use atoll_gateway::access::http::HttpPeer;
+use atoll_gateway::access::http::{HttpPeer, SeesStreams};
 use atoll_gateway::site::{Site, VERSION};
 use atoll_runtime::shares::{Holder, Pool, RequestBudget};
 use atoll_transport::{Callers, Tls, TlsIdentity};
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Json, Response};
@@ -120,8 +120,12 @@ async fn ready(State(site): State<Arc<Site>>) -> Response {
 }
 
 /// OpenMetrics, or the text format of Prometheus for scrapers that accept only that.
-async fn metrics(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
-    let text = match site.metrics().await {
+async fn metrics(
+    State(site): State<Arc<Site>>,
+    Extension(sees): Extension<SeesStreams>,
+    headers: HeaderMap,
+) -> Response {
+    let text = match site.metrics(sees).await {
         Ok(text) => text,
         Err(error) => {
             return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();

@@ -106,7 +106,23 @@ impl Collector for NodeCollector {
             let gauge = ConstGauge::new(value as i64);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
-        crate::tasks::backups::encode_gauges(&mut encoder, &ctx)?;
+        crate::tasks::backups::encode_gauges(&mut encoder, &ctx)
+    }
+}
+
+/// Returns the metrics of streams and consumers.
+pub(super) fn of_streams(ctx: &Arc<NodeContext>) -> Registry {
+    let mut registry = Registry::with_prefix("atoll");
+    registry.register_collector(Box::new(StreamCollector(Arc::downgrade(ctx))));
+    registry
+}
+
+#[derive(Debug)]
+struct StreamCollector(std::sync::Weak<NodeContext>);
+
+impl Collector for StreamCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let Some(ctx) = self.0.upgrade() else { return Ok(()) };
         ctx.stream_stats.encode(&mut encoder, &ctx.catalog, ctx.health.time())
     }
 }

@@ -78,7 +78,7 @@ impl Gateways {
         let handled = HandledCalls::default();
         let registries =
             [registry, atoll_gateway_etcd::metrics::registry(config, &ctx, handled.clone())];
-        let site = Site::new(ctx.clone(), registries);
+        let site = Site::new(ctx.clone(), registries, metrics::of_streams(&ctx));
         let monitoring = http::routes(site.clone())
             .merge(caught_up::routes(ctx, own.clone()))
             .merge(serving::routes(access.clone()));

@@ -5,6 +5,7 @@ mod backup_regions;
 mod backup_run;
 pub(crate) mod backups;
 mod dropped_shards;
+mod erasure;
 pub(crate) mod event_file;
 mod fencing_marks;
 pub(crate) mod register_node;
@@ -40,6 +41,7 @@ impl Tasks {
         tasks.spawn("the scrub", scrub::run(config(), ctx(), client()));
         tasks.spawn("scheduled backups", backups::run(config(), ctx(), client()));
         tasks.spawn("automatic compaction", auto_compaction::run(config(), ctx()));
+        tasks.spawn("the erasure of messages", erasure::run(ctx(), client()));
         tasks.spawn("the sweep of fencing marks", fencing_marks::run(ctx(), client()));
         tasks.spawn("the cleanup of dropped shards", dropped_shards::run(ctx(), client()));
         let balancer = balance(config(), ctx(), client());

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use atoll_api::pull_op::{Extras, Keep, SUBJECT_BYTES_MAX};
 use atoll_api::{NewMessage, Retention, StreamOptions};
-use atoll_base::Timestamp;
+use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
@@ -13,6 +13,7 @@ use super::controls::Controls;
 use super::jetstream::filter_index::FilterIndex;
 use super::messages::ids::MessageIds;
 use super::schedules::skips::Skips;
+use crate::counters::FormatRules;
 use crate::shares::User;
 use crate::step::Step;
 
@@ -163,6 +164,15 @@ impl StreamState {
     /// Whether its limits refuse new messages instead of removing old ones.
     pub(super) fn refuses_when_full(&self) -> bool {
         self.options.retention == Retention::Work || self.extras().is_some_and(|it| it.discard_new)
+    }
+
+    /// Whether it refuses new messages rather than remove, for its bytes, one that a consumer lacks.
+    /// Nobody has chosen the default limit, so nobody has accepted that loss.
+    pub(super) fn keeps_unread(&self, rules: FormatRules) -> bool {
+        rules.has(Feature::UnreadMessagesKept)
+            && self.options.max_bytes == StreamOptions::default().max_bytes
+            && self.extended.is_none()
+            && !self.consumers.is_empty()
     }
 
     /// Whether a subject is too long for the stream's index. It must not become part of a key.

@@ -216,6 +216,10 @@ impl Columns {
             let why = format!("values in the row: {has}, in the header: {wanted}; {remedy}");
             return Err(input.refuse(why));
         }
+        // An export may well have the key `key` with the value `value`.
+        if self.is_header(&row) && self.names != ["key", "value"] {
+            return Err(input.refuse("the row repeats the header, as in joined files"));
+        }
         self.note_doubts(&row, input, fields);
         let key = self.value_of(&row, self.key, input, fields, "key")?;
         if key.is_empty() && !fields.allows_empty_keys {
@@ -267,7 +271,7 @@ impl Columns {
         if self.is_header(row) {
             let why = "the row repeats the header, and is read as a record: read joined files \
                        one by one";
-            input.note("header", format_args!("{why}"));
+            input.note("repeated header", format_args!("{why}"));
         }
         let separator = self.dialect.separator;
         if separator == b'\t'
@@ -315,7 +319,14 @@ impl Columns {
         fields: &Fields,
         what: &str,
     ) -> Result<Bytes, TextError> {
-        let (text, is_quoted) = row.get(column).unwrap_or_default();
+        let (mut text, is_quoted) = row.get(column).unwrap_or_default();
+        if let (_, true) = Kind::split_type(self.attributes(row)[1]) {
+            text = text.trim_prefix(b"'");
+            if fields.decode.is_none() {
+                // The spaces after the mark are data.
+                return self.check_text(row, text, input).map(|()| Bytes::copy_from_slice(text));
+            }
+        }
         if let Some(decode) = fields.decode {
             let text = String::from_utf8_lossy(text.trim_ascii());
             return decode(&text).map_err(|why| input.refuse(why));

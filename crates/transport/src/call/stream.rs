@@ -338,6 +338,7 @@ pub fn decode_read(wire: pb::StreamReadRequest) -> MessagesQuery {
 
 fn encode_read(query: MessagesQuery) -> pb::StreamReadRequest {
     pb::StreamReadRequest {
+        skip_removed: false,
         keyspace: String::new(),
         stream: query.stream,
         from: Some(match query.from {

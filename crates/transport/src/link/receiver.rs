@@ -40,6 +40,9 @@ use crate::tls::Callers;
 /// Timeout for reading a peer's hello, and for sending it the reason for a refusal.
 const GREETING_MAX: Duration = Duration::from_secs(10);
 
+const CLOSED: &str = "this single node enforces users and has no TLS, so its peer port is closed: as \
+    root, run atoll cluster admit ID for a new node, or restart this one with --insecure-listen";
+
 /// The reports of a long frame in one `silence_max`.
 const LONG_FRAME_REPORTS: u32 = 8;
 
@@ -57,13 +60,26 @@ pub struct Receiver {
     is_new: Option<IsNew>,
     node_token: Secret,
     routes: Routes,
+    is_closed: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Receiver {
     /// Creates the receiver for the node that owns `links`.
     #[must_use]
     pub fn new(links: Arc<Links>) -> Self {
-        Self { links, is_new: None, node_token: Secret::default(), routes: Routes::default() }
+        Self {
+            links,
+            is_new: None,
+            node_token: Secret::default(),
+            routes: Routes::default(),
+            is_closed: Arc::new(|| false),
+        }
+    }
+
+    /// Refuses links and gives out no token while `is_closed` returns true.
+    #[must_use]
+    pub fn closed_while(self, is_closed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { is_closed: Arc::new(is_closed), ..self }
     }
 
     /// Sets the token returned to peers that request one.
@@ -141,6 +157,9 @@ impl Receiver {
 
     async fn take_all(&self, link: &mut Accepted) -> Result<(), Ended> {
         let (frames, hello) = timeout(GREETING_MAX, self.greet(link)).await??;
+        if (self.is_closed)() {
+            return Err(Ended::Refused(CLOSED.to_owned()));
+        }
         let mut foundings = self.links.foundings().subscribe();
         let refused = async {
             let (mut own, mut why) = (None, None);
@@ -489,6 +508,9 @@ impl Peer for Receiver {
         &self,
         _: Request<NodeTokenRequest>,
     ) -> Result<Response<NodeTokenReply>, Status> {
+        if (self.is_closed)() {
+            return Err(Status::permission_denied(CLOSED));
+        }
         Ok(Response::new(NodeTokenReply { token: self.node_token.expose().to_owned() }))
     }
 

@@ -136,6 +136,13 @@ impl Tls {
         self.clients.configs().expires_at.min(self.peers.configs().expires_at)
     }
 
+    /// The common name in `tls.crt`, if there is one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn common_name(&self) -> Option<String> {
+        Some(Certificate::parse(self.clients.configs().certificate()?)?.common_name)
+    }
+
     /// Whether clients that connect to `host` accept the name in this node's certificate.
     #[doc(hidden)]
     #[must_use]

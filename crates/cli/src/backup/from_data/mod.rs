@@ -112,7 +112,7 @@ fn write(
     let folder =
         if catalog.format().has(Feature::CompressedBackups) { &compressed } else { folder };
     let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
-    manifest.users = Some(offline::save_users(folder, catalog.auth())?);
+    offline::save_users(folder, catalog.auth(), manifest)?;
     let all = keyspaces(&catalog, &cluster);
     for info in &all {
         let is_saved = !offline::is_internal(&info.keyspace.name);

@@ -110,14 +110,14 @@ pub(super) fn convert(snapshot: &Path, keyspace: &str) -> Result<TempDir, Proble
         leases: leases.into_values().collect(),
         ..SavedKeyspace::default()
     };
-    let manifest = Manifest {
+    let mut manifest = Manifest {
         // Names the hidden keyspace, so that a repeated command finds it.
         cluster: database.hash.iter().fold(0, |id, byte| id << 8 | u64::from(*byte)),
         keyspaces: vec![saved],
-        users: Some(offline::save_users(&files, &auth)?),
         warnings,
         ..Manifest::default()
     };
+    offline::save_users(&files, &auth, &mut manifest)?;
     manifest.save_complete(folder.path())?;
     Ok(folder)
 }

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use atoll_client::{Action, Auth, Bytes, KeyEnd, Permission, RoleRecord, UserRecord, password};
+use atoll_client::{
+    Action, Auth, AuthMode, Bytes, KeyEnd, Permission, RoleRecord, UserRecord, password,
+};
 use atoll_wire::etcd::etcdserverpb as pb;
 use prost::Message;
 
@@ -55,10 +57,7 @@ pub(super) fn read(database: &Database, keyspace: &str) -> io::Result<(Auth, Vec
     })?;
     database.scan("auth", &mut |key, value, _| {
         if key == b"authEnabled" && value == [1] {
-            notes.push(
-                "etcd required a login; a restore leaves that as it is: atoll auth enable"
-                    .to_owned(),
-            );
+            auth.mode = AuthMode::On;
         }
         Ok(())
     })?;

@@ -149,17 +149,19 @@ impl Client {
         }
     }
 
-    /// The key that has `rank` keys of the shard before it, or else its last key.
+    /// The shortest key that has `rank` keys of the shard before it, or else all but the last. Every
+    /// user can read where a shard begins, so that should not be a stored key.
     async fn key_at(&self, shard: &Descriptor, rank: u64) -> Result<Option<Bytes>, Failure> {
         let map = self.inner().map.load_full();
         let Some(keyspace) = map.catalog.keyspace_name(shard.keyspace) else { return Ok(None) };
         let keys = Keys::all().clip(&shard.start, shard.end.as_ref());
         let mut scan = self.keyspace(keyspace).scan(keys).keys_only().limit(rank + 1);
-        let mut last = None;
+        let (mut before, mut last) = (None, None);
         while let Some(kv) = scan.next().await? {
-            last = Some(kv.key);
+            before = last.replace(kv.key);
         }
-        Ok(last)
+        let before = before.unwrap_or_else(|| shard.start.clone());
+        Ok(last.map(|key| atoll_base::ordkey::separator(&before, &key)))
     }
 
     async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {

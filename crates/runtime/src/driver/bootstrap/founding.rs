@@ -53,7 +53,11 @@ impl NodeContext {
     pub fn client_builder(&self, config: &NodeConfig) -> ClientBuilder {
         let (cluster, node, known) = (self.cluster, self.node, self.links.foundings().subscribe());
         let member = move || format!("{cluster:x} {:x} {:x}", known.borrow().own.0, node.0);
-        let credentials = Credentials::member(config.tls.clone(), member);
+        let credentials = Credentials::member(
+            config.tls.clone(),
+            member,
+            (config.own_peer_address().to_owned(), self.node_token.clone()),
+        );
         let (credentials, options) =
             (credentials.in_region(config.region.as_ref()), Options::default());
         let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout)

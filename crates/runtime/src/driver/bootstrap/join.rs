@@ -6,6 +6,7 @@ use atoll_base::{ClusterFormat, Code, Failure, Feature, NodeId, Retry, Revision}
 use atoll_client::Client;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::Founding;
+use atoll_cluster::plan::members::needs_admission;
 
 use crate::config::NodeConfig;
 
@@ -29,6 +30,11 @@ pub enum JoinError {
         newest = ClusterFormat::NEWEST
     )]
     TooNew { format: ClusterFormat },
+    #[error(
+        "the cluster to join enforces users, and this node has no certificate: as root, run atoll \
+         cluster admit {node} first"
+    )]
+    NotAdmitted { node: NodeId },
 }
 
 /// Fetches the ids of the cluster at the `join` addresses, and the new folder's join revision.
@@ -46,6 +52,10 @@ pub(crate) async fn cluster_to_join(
     if let Some(known) = catalog.node(config.node_id) {
         let (node, address) = (config.node_id, known.client_address.clone());
         return Err(JoinError::Taken { node, address });
+    }
+    let is_admitted = catalog.balance().admitted().any(|it| it == config.node_id);
+    if config.tls.is_none() && needs_admission(&catalog) && !is_admitted {
+        return Err(JoinError::NotAdmitted { node: config.node_id });
     }
     let cluster = catalog.cluster().map(|c| c.cluster_id).zip(catalog.founding());
     let (cluster, founding) = cluster.expect("a client that is connected knows the cluster");

@@ -4,23 +4,36 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use atoll_base::NodeId;
+use atoll_base::{NodeId, Timestamp};
 use atoll_cluster::request::NodeHealth;
 use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_node::health::Observation;
 
 use super::clock::Clock;
-use super::monitor::Fault;
+use super::monitor::{Fault, LAST_RUN_FILE};
 use crate::diagnostics::Kind;
 use crate::driver::node_context::NodeContext;
 use crate::mutex::lock;
 
+const LAST_RUN_INTERVAL_MS: u64 = 30 * 60 * 1000;
+
 impl NodeContext {
     /// Runs the health monitor until it is aborted. `had_peers` counts until the catalog is known.
     pub(crate) async fn monitor_health(self: Arc<Self>, had_peers: bool) {
-        let interval = self.health.interval();
+        let (interval, mut recorded) = (self.health.interval(), Timestamp(0));
         loop {
+            let now = self.health.time();
+            let is_due = now.0.abs_diff(recorded.0) > LAST_RUN_INTERVAL_MS;
+            if is_due
+                && self.catalog.readiness().borrow().is_bootstrapped
+                && self.health.is_time_trusted()
+            {
+                recorded = now;
+                let path = self.health.folder.join(LAST_RUN_FILE);
+                // The disk may hang. Without the file, the next start only believes its clock.
+                tokio::task::spawn_blocking(move || std::fs::write(path, now.0.to_string()));
+            }
             let _ = tokio::time::timeout(interval, self.health.observation_due.notified()).await;
             let (peers, is_known) =
                 (self.peers(), self.catalog.readiness().borrow().is_bootstrapped);

@@ -65,6 +65,9 @@ impl Fault {
     ];
 }
 
+/// The file in the data folder that says when the node last ran, in milliseconds since 1970.
+pub(super) const LAST_RUN_FILE: &str = "LAST_RUN";
+
 impl HealthState {
     pub(crate) fn new(config: &NodeConfig, clock: Clock) -> Self {
         let node = config.node_id;
@@ -82,6 +85,16 @@ impl HealthState {
             clients: Arc::default(),
             lacks_peer: watch::Sender::new(false),
             observation_due: Notify::new(),
+        }
+    }
+
+    /// Tells the monitor of a node without peers when that last ran.
+    pub(crate) fn resume_after_last_run(&self) {
+        let text = std::fs::read_to_string(self.folder.join(LAST_RUN_FILE)).unwrap_or_default();
+        if let Ok(time) = text.trim().parse() {
+            let mut monitor = lock(&self.monitor);
+            monitor.resume_after(Timestamp(time));
+            *self.time.write().unwrap_or_else(PoisonError::into_inner) = monitor.time();
         }
     }
 

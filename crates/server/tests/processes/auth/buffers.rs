@@ -15,7 +15,7 @@ use crate::jetstream::{Nats, Nodes};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_subscribers_of_one_user_leave_buffers_to_others() {
     let nodes = Nodes::start(1).await;
-    enable(&nodes.cluster).await;
+    super::open_subjects(&enable(&nodes.cluster).await).await;
     let app = Caller::log_in(&nodes.cluster.client_address(1), "app").await;
     // Nine full buffers are more than the node has.
     let mut stalled = Vec::new();
@@ -52,7 +52,7 @@ async fn one_user_leaves_subscriptions_to_others() {
     // So many patterns of 500 tokens are the share of one user.
     const SHARE: u64 = 1854;
     let nodes = Nodes::start(1).await;
-    enable(&nodes.cluster).await;
+    super::open_subjects(&enable(&nodes.cluster).await).await;
     let app = Caller::log_in(&nodes.cluster.client_address(1), "app").await;
     let pattern = ["a"; 500].join(".");
     let subscribe = |subscription| {

@@ -17,8 +17,8 @@ async fn backup_needs_root_and_restores_users() {
     let path = source.folder().join("monday").display().to_string();
     expect(&source, &format!("backup create {path} {APP}"), 3, "app").await;
     expect(&source, &format!("backup create {path} {ROOT}"), 0, "default: 1 keys").await;
-    expect(&target, &format!("backup restore {path}"), 0, "users and roles").await;
-    expect(&target, &format!("backup restore {path} --replace"), 0, "roles: 0 of").await;
+    expect(&target, &format!("backup restore {path} --without-auth"), 0, "users and roles").await;
+    expect(&target, &format!("backup restore {path} --without-auth --replace"), 0, "1 keys").await;
     expect(&target, &format!("backup restore {path} --only-users"), 0, "authentication is off")
         .await;
 

@@ -16,6 +16,11 @@ async fn start() -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_are_observed_then_enforced_then_recovered() {
     let mut cluster = start().await;
+    // The recovery of root's password needs the peer port.
+    cluster.stop_node(1).await;
+    cluster.set_variables(1, vec![("ATOLL_INSECURE_LISTEN".into(), "true".into())]);
+    cluster.start_node(1);
+    cluster.ready().await;
     let denied = "user app has no write permission for \"x\" in keyspace default";
     for (line, code, text) in [
         ("auth enable", 2, "--new-password-file"),
@@ -37,6 +42,8 @@ async fn users_are_observed_then_enforced_then_recovered() {
         ("get x", 3, "call refused: log in (--user) or give a certificate (--tls-dir)"),
         ("put x 3 APP", 3, denied),
         ("put app/x 3 --ttl=60 APP", 0, ""),
+        ("pub news hello APP", 3, "no write permission for subject"),
+        ("role grant app write --subjects news ROOT", 0, ""),
         ("pub news hello APP", 0, ""),
         ("stream create app/s APP", 0, ""),
         ("stream create s APP", 3, "no write permission"),

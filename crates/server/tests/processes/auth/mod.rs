@@ -74,6 +74,14 @@ pub(crate) async fn log_in(cluster: &Cluster, user: &str) -> Client {
     builder.login(user, Secret::new(PASSWORD)).connect().await.expect("a login")
 }
 
+/// Lets `app` and `guest` use the subjects that nothing names, as the users of an upgraded cluster may.
+pub(crate) async fn open_subjects(root: &Client) {
+    for user in ["app", "guest"] {
+        let (user, role) = (user.to_owned(), atoll_cluster::auth::OPEN_SUBJECTS.to_owned());
+        root.change_auth(&AuthChange::GrantRole { user, role }).await.expect("a user");
+    }
+}
+
 /// Gives the user `guest` a role with this permission.
 pub(crate) async fn grant_guest(root: &Client, permission: Permission) {
     let (user, role) = ("guest".to_owned(), "guest".to_owned());

@@ -13,6 +13,7 @@ use crate::jetstream::Nats;
 async fn logins_and_open_calls_do_not_pass_to_a_new_user_of_the_same_name() {
     let mut ports = Ports::new();
     let (cluster, nats_address, root) = nats::start(&mut ports).await;
+    open_subjects(&root).await;
     let app = log_in(&cluster, "app").await;
     let jobs = app.stream("app/jobs");
     jobs.create(StreamOptions::default()).await.unwrap();

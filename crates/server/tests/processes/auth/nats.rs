@@ -96,7 +96,8 @@ async fn nats_clients_log_in_together_after_a_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_message_is_delivered_or_reported_and_counted() {
     let mut ports = Ports::new();
-    let (cluster, address, _) = start(&mut ports).await;
+    let (cluster, address, root) = start(&mut ports).await;
+    open_subjects(&root).await;
     let (mut client, _) = connect(&address);
     let spaced = login_line("guest") + "SUB a\u{3000}b.* 1\r\nPUB a\u{3000}b.c\u{a0}d 0\r\n\r\n";
     assert_eq!(exchange(&mut client, &spaced), "MSG a\u{3000}b.c\u{a0}d 1 0");

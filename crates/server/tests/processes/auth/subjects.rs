@@ -28,6 +28,7 @@ async fn next(subscription: &mut Subscription) -> Result<String, Failure> {
 async fn protected_subjects_reach_only_their_readers_on_any_node() {
     let cluster = Cluster::start(2, &[]).await;
     let root = enable(&cluster).await;
+    open_subjects(&root).await;
     root.stream("app/pay")
         .create_with_subjects(StreamOptions::default(), &["pay.>"])
         .await
@@ -71,6 +72,8 @@ async fn protected_subjects_reach_only_their_readers_on_any_node() {
     let stored = guest.request("pay.eu", "").await.unwrap().payload;
     assert_eq!(stored, r#"{"stream":"app/pay","seq":3}"#);
     assert_eq!(next(&mut granted).await.unwrap(), "pay.eu");
+    let role = atoll_cluster::auth::OPEN_SUBJECTS.to_owned();
+    root.change_auth(&AuthChange::DeleteRole { role }).await.unwrap();
     root.change_auth(&AuthChange::revoke("guest", permission)).await.unwrap();
     assert_denied(next(&mut granted).await);
 }
@@ -79,6 +82,7 @@ async fn protected_subjects_reach_only_their_readers_on_any_node() {
 async fn nats_clients_get_permissions_violations_and_stay_connected() {
     let mut ports = Ports::new();
     let (cluster, address, root) = nats::start(&mut ports).await;
+    open_subjects(&root).await;
     std::fs::write(cluster.folder().join("pw"), PASSWORD).unwrap();
     let run = async |line: &str, user: &str, code, text: &str| {
         let line = format!("{line} --user={user} --password-file=pw --timeout=60");
@@ -88,7 +92,7 @@ async fn nats_clients_get_permissions_violations_and_stay_connected() {
     let subscribe = login_line("guest") + "SUB pay.* q 1\r\nSUB *.* 2\r\nPING\r\n";
     assert_eq!(exchange(&mut guest, &subscribe), "PONG");
     run("role grant app readwrite --subjects pay..1", "root", 2, "empty token").await;
-    run("role grant app readwrite --subjects pay.>", "root", 0, "now closed").await;
+    run("role grant app readwrite --subjects pay.>", "root", 0, "granted").await;
     for (text, expected) in [
         ("", r#"Subscription to "pay.*" using queue "q""#),
         ("SUB pay.1 3\r\n", r#"Subscription to "pay.1""#),
@@ -104,7 +108,8 @@ async fn nats_clients_get_permissions_violations_and_stay_connected() {
     run("pub pay.1 x", "app", 0, "").await;
     assert_eq!(exchange(&mut guest, "PING\r\n"), "PONG");
     run("role list", "root", 0, "--subjects pay.>").await;
-    run("role revoke app --subjects pay.>", "root", 0, "open to all users").await;
+    run("role revoke app --subjects pay.>", "root", 3, "would open the subjects").await;
+    run("role grant atoll.open-subjects read --subjects pay.>", "root", 0, "granted").await;
     root.publish("pay.1", "").await.unwrap();
     assert_eq!(exchange(&mut guest, ""), "MSG pay.1 2 0");
 }

@@ -80,8 +80,11 @@ async fn page_logs_in_and_loses_a_revoked_watch() {
     root.change_auth(&revoke_shared("default")).await.unwrap();
     page.shows("#error", "user app has no read permission").await;
     page.audit("denied");
+    let token = page.script("return sessionStorage.token");
     page.press_on("#logout", ENTER).await;
     page.shows("#login", "Log in").await;
+    let token = format!("Bearer {}", token.as_str().unwrap());
+    assert_eq!(send(&cluster.http_address(1), &token, "GET /api/readable", &Value::Null).0, 401);
     assert_eq!(page.script("return sessionStorage.length + document.cookie.length"), 0);
 
     root.create_keyspace(&KeyspaceSpec::new("orders")).await.unwrap();
@@ -95,6 +98,15 @@ async fn page_logs_in_and_loses_a_revoked_watch() {
     page.shows("#keys-rows", "paid").await;
     page.press_on("#keys-rows button", ENTER).await;
     page.shows("#key-facts", "expires in 23 h").await;
+
+    // A new password interrupts the edit, which goes on after the login.
+    page.press(" in full");
+    let password = atoll_client::password::hash(&atoll_client::Secret::new(PASSWORD)).unwrap();
+    root.change_auth(&atoll_client::AuthChange::SetPassword { user: "guest".into(), password })
+        .await
+        .unwrap();
+    page.press_on("#user", &format!("guest{TAB}{PASSWORD}{ENTER}")).await;
+    page.shows("#value", "paid in full").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -84,6 +84,46 @@ async fn keys_stay_text_and_edits_detect_conflicts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn editor_drops_and_changes_no_text_unasked() {
+    let Some(page) = Browser::start().await else { return };
+    let dev = DevCluster::start(1).await;
+    let data = dev.client().await.keyspace("default");
+    let stored = async || data.get("a").await.unwrap().map(|kv| kv.value.clone());
+    data.put("a", "1").await.unwrap();
+    page.open(&format!("http://{}/#keys", dev.console));
+    page.press_on("#keys-rows button", ENTER).await;
+    page.shows("#value", "1").await;
+    page.script(
+        "for (const detail of [1, 2]) document.getElementById('delete').dispatchEvent(new MouseEvent('click', { detail }));
+        window.questions = 0;
+        window.confirm = () => !++questions;",
+    );
+    page.shows("#delete", "Confirm: Delete").await;
+    page.script("document.getElementById('value').focus()");
+    page.press(&format!("\\{ESCAPE}{ESCAPE}"));
+    page.press_on("#cancel", ENTER).await;
+    assert_eq!(page.script("return questions"), 3);
+    page.shows("#value", "1\\").await;
+
+    // The typed text and the stored one get the same escapes.
+    data.put("a", "x\r").await.unwrap();
+    page.press_on("#save", ENTER).await;
+    page.shows("#stored", r"x\x0d").await;
+    page.shows("#value", r"1\\").await;
+    page.shows("#escaped:checked", "").await;
+
+    dev.run(&format!("dev pause 1 --console {}", dev.console));
+    page.press_on("#save", ENTER).await;
+    page.shows("#editor-error", "Saving").await;
+    page.script("document.getElementById('value').focus()");
+    page.press(&format!("later{ESCAPE}"));
+    assert_eq!(page.shows("#value", "").await, r"1\\");
+    dev.run(&format!("dev resume 1 --console {}", dev.console));
+    page.shows("#notice", "Saved").await;
+    assert_eq!(stored().await.unwrap(), "1\\");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_streams_and_jobs_update_live() {
     let Some(page) = Browser::start().await else { return };
     let dev = DevCluster::start(1).await;
@@ -101,7 +141,7 @@ async fn locks_streams_and_jobs_update_live() {
 
     dev.run("stream create mail --work");
     dev.run("stream publish mail one");
-    dev.run("stream consume mail --as sender --limit 1");
+    dev.run("stream consume mail --as sender --limit 1 --ack");
     dev.run("stream publish mail two");
     dev.run("stream publish mail three");
     page.press_on("nav [href^='#streams']", ENTER).await;

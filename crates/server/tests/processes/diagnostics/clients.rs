@@ -62,6 +62,7 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     let cluster =
         Cluster::start(1, &[&format!("--nats-listen={address}"), "--connections-max=40"]).await;
     let root = enable(&cluster).await;
+    crate::auth::open_subjects(&root).await;
     let log_in = |user| {
         let (mut stream, _) = connect_nats(&address);
         (exchange(&mut stream, &format!("{}PING\r\n", login_line(user))) == "PONG")

@@ -27,6 +27,7 @@ async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
     let nats_address = format!("127.0.0.1:{}", ports.reserve());
     let (mut cluster, faults) = start(1, &[&format!("--nats-listen={nats_address}")]).await;
     let root = enable(&cluster).await;
+    crate::auth::open_subjects(&root).await;
     root.stream("app/mail").create_with_subjects(Default::default(), &["mail"]).await.unwrap();
     let library = connect(&cluster, "app", "billing").await.keyspace("default");
     let caller = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -64,9 +65,12 @@ async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
     assert!(list(&cluster, "app", "cluster slow").await.iter().all(|it| it["keys"] != "private"));
     assert!(list(&cluster, "guest", "cluster slow").await.iter().all(|it| it["user"] == "guest"));
     let log = cluster.node(1).said();
-    let line = log.lines().find(|line| line.contains("fake line")).expect("a line");
+    let line = log.lines().find(|line| line.contains(r#"keys="app/...""#)).expect("a line");
     assert!(line.contains("slow request") && line.contains("disk_ms="), "{line}");
-    assert!(!log.contains("secret value") && !log.contains('\x1b'), "{log}");
+    assert!(
+        !log.contains("secret value") && !log.contains("fake line") && !log.contains('\x1b'),
+        "{log}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -81,6 +81,6 @@ async fn span_continues_the_callers_trace() {
         assert!(span.trace_id == [0xab; 16] && span.parent_span_id == [0xcd; 8], "{span:?}");
         assert!(span.start_time_unix_nano < span.end_time_unix_nano, "{span:?}");
         let found = ["db.namespace", "atoll.keys"].map(|name| text(&span.attributes, name));
-        assert_eq!(found, ["etcd", "traced"]);
+        assert_eq!(found, ["etcd", "..."]);
     }
 }

@@ -190,6 +190,9 @@ impl Cluster {
     /// Starts a node that joins the cluster, and waits until the cluster knows it.
     pub(crate) async fn join_node(&mut self, client: &Client) -> usize {
         let node = self.prepare_node();
+        if atoll_cluster::plan::members::needs_admission(&client.catalog()) {
+            client.admit_node(atoll_client::NodeId(node as u64), true).await.expect("root may");
+        }
         self.start_node(node);
         self.node_ready(node).await;
         eventually(&format!("node {node} is known"), WAIT_TIMEOUT, async || {

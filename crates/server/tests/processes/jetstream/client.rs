@@ -52,7 +52,7 @@ impl Nats {
     pub(crate) async fn connect(address: &str, user: &str) -> Self {
         let stream = TcpStream::connect(address).await.expect("the port is open");
         stream.set_nodelay(true).expect("a socket");
-        let inbox = format!("reply{}", stream.local_addr().expect("a socket").port());
+        let inbox = format!("_INBOX.reply{}", stream.local_addr().expect("a socket").port());
         let stream = BufReader::new(stream);
         let mut this = Self {
             stream,
@@ -66,7 +66,11 @@ impl Nats {
         if !user.is_empty() {
             (options["user"], options["pass"]) = (user.into(), PASSWORD.into());
         }
-        this.send(&format!("CONNECT {options}\r\nSUB {} reply\r\nSUB pull pull", this.inbox)).await;
+        this.send(&format!(
+            "CONNECT {options}\r\nSUB {} reply\r\nSUB _INBOX.pull pull",
+            this.inbox
+        ))
+        .await;
         this
     }
 
@@ -214,7 +218,7 @@ impl Nats {
     /// Sends a pull request, whose messages go to the subscription `pull`.
     pub(super) async fn ask(&mut self, names: &str, request: &Value) {
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{names}");
-        self.publish(&subject, "pull", "", &request.to_string()).await;
+        self.publish(&subject, "_INBOX.pull", "", &request.to_string()).await;
     }
 
     /// Returns the messages of a pull request, up to and with a status.

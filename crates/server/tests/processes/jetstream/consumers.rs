@@ -50,7 +50,7 @@ async fn pull_requests_wait_expire_and_get_redeliveries() {
     nats.ack(&first[0], &format!(r#"-NAK {{"delay":{}}}"#, 50 * MS)).await;
     let again = nats.pull("S.d", json!({})).await.remove(0);
     assert_eq!(again.numbers(), [2, 1, 2, 1]);
-    nats.publish(&again.reply, "pull", "", "+NXT").await;
+    nats.publish(&again.reply, "_INBOX.pull", "", "+NXT").await;
     assert_eq!(nats.next("pull").await.body, "2");
 
     nats.ask("S.d", &json!({ "expires": 60_000 * MS, "idle_heartbeat": 50 * MS })).await;

@@ -62,7 +62,7 @@ async fn deliveries_outlive_their_node_a_split_and_a_restore() {
     let config = other.must("STREAM.INFO.work", Value::Null).await["config"].take();
     nodes.cluster.check_sound();
     let mut target = Nodes::start(1).await;
-    done(&target.cluster, &["backup", "restore", &path]).await;
+    done(&target.cluster, &["backup", "restore", &path, "--without-auth"]).await;
     let mut nats = target.connect(1).await;
     let info = nats.must("STREAM.INFO.work", Value::Null).await;
     assert_eq!((&info["config"], &info["state"]["messages"]), (&config, &json!(1)));

@@ -104,7 +104,7 @@ async fn stream_without_acks_leaves_the_response_to_a_service() {
         let mut nats = filled(address, json!({ "no_ack": true }), 0).await;
         nats.add_consumer("S.c", json!({})).await;
         for (body, headers) in [("1", ""), ("refused", "Nats-Expected-Stream: T"), ("2", "")] {
-            nats.publish("S.a", "pull", headers, body).await;
+            nats.publish("S.a", "_INBOX.pull", headers, body).await;
             if headers.is_empty() {
                 assert_eq!(bodies(&nats.pull("S.c", json!({})).await), [body]);
             }

@@ -59,7 +59,7 @@ async fn batch_get_reads_many_pages_up_to_its_limit() {
 
 /// Returns the offsets of a batch get, and the headers of its end.
 async fn batch(nats: &mut Nats, request: &str) -> (Vec<usize>, String) {
-    nats.publish("$JS.API.DIRECT.GET.S", "pull", "", request).await;
+    nats.publish("$JS.API.DIRECT.GET.S", "_INBOX.pull", "", request).await;
     let mut offsets = Vec::new();
     loop {
         let it = nats.next("pull").await;
@@ -126,7 +126,7 @@ async fn buckets_survive_a_restart_a_split_and_a_restore(count: usize) {
     as_root(&nodes, &["backup", "create", &path]).await;
     let mut target = Nodes::start(1).await;
     // Each bucket takes several commits, so this lasts longer than the tests wait for a command.
-    let backup = target.cluster.client(LONG).await.backup(&path);
+    let backup = target.cluster.client(LONG).await.backup(&path).without_auth();
     let restore = backup.restore(Existing::Refuse, Users::IntoNewCluster);
     within("the restore", LONG * 15, restore).await.expect("a restore");
     let clients = [Nats::connect(&nodes.addresses[0], "app").await, target.connect(1).await];

@@ -115,13 +115,13 @@ async fn calls_need_the_rights_on_their_stream() {
     admin.add_stream("S", json!({})).await;
     admin.store("S.a", "", "secret").await;
     admin.add_consumer("S.c", json!({})).await;
-    admin.add_consumer("S.p", json!({ "deliver_subject": "push" })).await;
+    admin.add_consumer("S.p", json!({ "deliver_subject": "_INBOX.push" })).await;
     let native = json!({ "name": "T" });
     root.stream("T").create(StreamOptions::default()).await.unwrap();
     assert_error(&admin.call("STREAM.UPDATE.T", native).await, 10052, "atoll stream update");
 
     let mut app = Nats::connect(&nodes.addresses[0], "app").await;
-    app.send("SUB push push").await;
+    app.send("SUB _INBOX.push push").await;
     let names = app.must("STREAM.NAMES", Value::Null).await;
     assert_eq!(names["streams"], json!(["app/jobs", "shared/news"]));
     app.must("STREAM.MSG.GET.shared/news", json!({ "seq": 1 })).await;
@@ -150,7 +150,7 @@ async fn calls_need_the_rights_on_their_stream() {
     let taken = admin.pull("S.c", json!({})).await.remove(0);
     assert_eq!(app.request(&taken.reply, "", "+ACK").await.status(), Some("503"));
     assert_eq!(admin.must("CONSUMER.INFO.S.c", Value::Null).await["num_ack_pending"], 1);
-    admin.send("SUB push push").await;
+    admin.send("SUB _INBOX.push push").await;
     assert_eq!(admin.next("push").await.numbers(), [1, 1, 1, 0], "the first delivery");
 
     app.add_consumer("app/jobs.c", json!({})).await;
@@ -188,11 +188,11 @@ async fn copies_and_advisories_go_only_to_users_with_rights_on_the_stream() {
     let mut users = Vec::new();
     for address in &nodes.addresses[..2] {
         let mut app = Nats::connect(address, "app").await;
-        app.subscribe("push", "push").await;
+        app.subscribe("_INBOX.push", "push").await;
         app.subscribe("$JS.EVENT.>", "advisory").await;
         users.push(app);
     }
-    admin.subscribe("push", "push").await;
+    admin.subscribe("_INBOX.push", "push").await;
     admin.add_stream("S", json!({})).await;
     root.stream("app/jobs").create(StreamOptions::default()).await.unwrap();
     root.stream("app/jobs").set_subjects(&["jobs"]).await.unwrap();
@@ -202,7 +202,9 @@ async fn copies_and_advisories_go_only_to_users_with_rights_on_the_stream() {
     })
     .await;
     for (stream, subject) in [("S", "S.a"), ("app/jobs", "jobs")] {
-        admin.add_consumer(&format!("{stream}.p"), json!({ "deliver_subject": "push" })).await;
+        admin
+            .add_consumer(&format!("{stream}.p"), json!({ "deliver_subject": "_INBOX.push" }))
+            .await;
         admin.store(subject, "", stream).await;
         let delivery = admin.next("push").await;
         admin.ack(&delivery, "+TERM").await;
@@ -251,7 +253,7 @@ async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
     assert!(!nats.info.contains("jetstream"), "{}", nats.info);
     assert_error(&nats.call("INFO", Value::Null).await, 10039, "cluster format 3");
     for headers in ["", "Nats-Expected-Last-Sequence: 1", ""] {
-        nats.publish("plain", "pull", headers, "x").await;
+        nats.publish("plain", "_INBOX.pull", headers, "x").await;
     }
     for expected in [r#""seq":1}"#, "cluster format 3", r#""seq":2}"#] {
         let response = nats.next("pull").await.body;

@@ -122,10 +122,10 @@ async fn teams_in_two_keyspaces_share_names_but_no_messages_or_advisories() {
         let mut far = Nats::connect(&nodes.addresses[1], name).await;
         create(&mut near, "JOBS", &format!("{name}.>")).await;
         assert_eq!(configure(&mut near, "CREATE", "DEAD", &[ADVISORIES]).await["did_create"], true);
-        near.add_consumer("JOBS.p", json!({ "deliver_subject": "push" })).await;
+        near.add_consumer("JOBS.p", json!({ "deliver_subject": "_INBOX.push" })).await;
         for nats in [&mut near, &mut far] {
             nats.subscribe(ADVISORIES, "advisory").await;
-            nats.subscribe("push", "push").await;
+            nats.subscribe("_INBOX.push", "push").await;
         }
         let member = if name == "red" { &mut near } else { &mut far };
         member.subscribe(&format!("{ADVISORIES} handlers"), "queued").await;
@@ -213,7 +213,7 @@ async fn keyspace_of_a_user_can_be_changed_restored_and_dropped() {
     run(&nodes, "backup create saved", 0, "").await;
     let target = Nodes::start(1).await;
     let saved = nodes.cluster.folder().join("saved").display().to_string();
-    done(&target.cluster, &["backup", "restore", &saved]).await;
+    done(&target.cluster, &["backup", "restore", &saved, "--without-auth"]).await;
     done(&target.cluster, &["auth", "enable"]).await;
     let mut restored = Nats::connect(&target.addresses[0], "red").await;
     assert_eq!(restored.store("red.old", "", "").await["seq"], 3);

@@ -58,12 +58,12 @@ async fn only_a_queue_that_could_work_counts_as_stalled() {
         queue(&keyspace, name, count).await;
     }
     for line in [
-        "consume abandoned --as c -n 1",
-        "consume paused --as c -n 1",
+        "consume abandoned --as c -n 1 --ack",
+        "consume paused --as c -n 1 --ack",
         "pause paused c",
         "publish delayed later --delay 1d",
         "publish delayed now",
-        "consume delayed --as c -n 1",
+        "consume delayed --as c -n 1 --ack",
     ] {
         expect(&cluster, &format!("stream {line}"), 0, "").await;
     }

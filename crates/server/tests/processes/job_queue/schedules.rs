@@ -253,14 +253,13 @@ async fn command_line_and_json_show_the_next_times_or_refuse() {
     .await;
     assert_eq!(said.matches("T09:00:00+05:30\n").count(), 3, "{said}");
     for (line, text) in [
-        ("0~15~10~?~*~6L", "weekdays: Saturday, Saturday, Saturday"),
-        ("0~15~10~?~*~6L", "Sunday in Quartz"),
         ("0~15~10~?~*~FRI#L", "weekdays: Friday, Friday, Friday"),
-        ("0~9~*/2~*~MON", "Vixie cron needs both"),
         ("0~9~*/2~*~+MON", "weekdays: Monday, Monday, Monday"),
     ] {
         expect(&cluster, &format!("{set} {line}"), 0, text).await;
     }
+    expect(&cluster, &format!("{set} 0~15~10~?~*~6L"), 2, "Sunday in Quartz").await;
+    expect(&cluster, &format!("{set} 0~9~*/2~*~MON"), 2, "both in Vixie cron").await;
     expect(&cluster, &format!("{set} 0~9~*~*"), 2, "cron expression \"0 9 * *\" is refused").await;
     expect(
         &cluster,

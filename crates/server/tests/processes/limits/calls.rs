@@ -152,10 +152,10 @@ impl Team<'_> {
             for n in some {
                 nats.add_consumer(&format!("{name}.c{n}"), json!({})).await;
                 subject = format!("$JS.API.CONSUMER.MSG.NEXT.{name}.c{n}");
-                nats.publish(&subject, "pull", "", "1").await;
+                nats.publish(&subject, "_INBOX.pull", "", "1").await;
             }
         }
-        nats.publish(&subject, "pull", "", r#"{"batch":1,"expires":1000000}"#).await;
+        nats.publish(&subject, "_INBOX.pull", "", r#"{"batch":1,"expires":1000000}"#).await;
         let first = nats.try_next("pull").await.expect("a connection");
         self.hold(nats);
         if first.status() == Some("408") { Ok(()) } else { Err(refusal(format!("{first:?}"))) }

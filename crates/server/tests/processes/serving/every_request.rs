@@ -97,7 +97,7 @@ impl Node {
             }
             Sample::JetStream { subject, body } => {
                 let mut nats = Nats::connect(&self.nodes.addresses[0], user).await;
-                nats.publish(subject, "pull", "", body).await;
+                nats.publish(subject, "_INBOX.pull", "", body).await;
                 nats.try_next("pull").await;
                 nats.errors.iter().any(|line| line.contains("Permissions Violation"))
             }

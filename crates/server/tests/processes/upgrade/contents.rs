@@ -45,7 +45,10 @@ pub(super) async fn check_contents(nodes: &Nodes, contents: &Contents) {
     assert_eq!(stdout(cluster, "set elements -k weak tags --copies quorum"), "blue\nred\n");
     assert_eq!(digest(stdout(cluster, "stream read events --from 1")), contents.events);
     let user = object(cluster, "user list");
-    assert_eq!((&user["user"], &user["roles"]), (&json!("app"), &json!(["reader"])));
+    assert_eq!(
+        (&user["user"], &user["roles"]),
+        (&json!("app"), &json!(["atoll.open-subjects", "reader"]))
+    );
 
     let mut nats = nodes.connect(1).await;
     let bucket = nats.must("STREAM.INFO.KV_settings", json!({"subjects_filter": ">"})).await;
@@ -61,7 +64,7 @@ pub(super) async fn check_contents(nodes: &Nodes, contents: &Contents) {
 
 /// Each consumer continues after its last acknowledged message.
 pub(super) async fn check_consumers(nodes: &Nodes) {
-    let jobs = stdout(&nodes.cluster, "stream consume jobs --as w -n 6");
+    let jobs = stdout(&nodes.cluster, "stream consume jobs --as w -n 6 --ack");
     assert_eq!(jobs, "5\n6\n7\n8\n9\n10\n");
     let clicks = stdout(&nodes.cluster, "stream consume clicks --as w --from 1 -n 12");
     let mut clicks: Vec<u32> = clicks.lines().map(|it| it.parse().expect("a number")).collect();

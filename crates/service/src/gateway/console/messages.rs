@@ -48,13 +48,12 @@ pub(super) async fn list(
 ) -> Result<Json<Value>, ApiError> {
     let stream = selection.open(&caller, Action::Read)?;
     let _permit = live.reads.acquire().await;
+    let read = stream.read().skip_removed();
     let mut reader = match selection.from.parse::<u64>() {
-        Ok(offset) => stream.read().from(offset).start(),
-        Err(_) if selection.from.is_empty() => stream.read().start(),
-        Err(_) if selection.from == LAST_PAGE => {
-            stream.read().from(last_page(&stream).await?).start()
-        }
-        Err(_) => stream.read().resume(selection.from.parse()?).start(),
+        Ok(offset) => read.from(offset).start(),
+        Err(_) if selection.from.is_empty() => read.start(),
+        Err(_) if selection.from == LAST_PAGE => read.from(last_page(&stream).await?).start(),
+        Err(_) => read.resume(selection.from.parse()?).start(),
     };
     let mut rows = Vec::new();
     while let Some(page) = reader.next_page().await {

@@ -70,6 +70,7 @@ const FILES: &[(&str, &str, &str)] = &[
 pub(crate) fn routes(live: Arc<Live>) -> Router {
     let api = Router::new()
         .route("/api/login", post(user::log_in).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)))
+        .route("/api/logout", post(user::log_out))
         .route("/api/activity", get(activity::list))
         .route("/api/close-client", post(activity::close))
         .route("/api/cluster", get(cluster))

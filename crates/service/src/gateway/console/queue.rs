@@ -144,22 +144,26 @@ async fn list_jobs(stream: &Stream, selection: &Selection) -> Result<Value, ApiE
     if !consumer.is_empty() {
         heading = format!("{heading} for {}", escape(&consumer));
     }
+    // The page is about one consumer, but a job is removed from the stream.
+    let scope = if consumers.len() > 1 { " for all consumers" } else { "" };
     let purge = match state {
-        QueuedJobState::Dead => ("Purge dead letters of all consumers", Change::PurgeDead),
-        _ => ("Purge all waiting, delayed and retrying jobs", Change::Purge),
+        QueuedJobState::Dead => {
+            ("Purge dead letters of all consumers".to_owned(), Change::PurgeDead)
+        }
+        _ => (format!("Purge all waiting, delayed and retrying jobs{scope}"), Change::Purge),
     };
     Ok(json!({
         "heading": format!("{heading}: {}", state.name().replace('_', " ")),
         "show": state.name(),
         "links": links,
         "actions": [purge],
-        "titles": ["Job", "Body", "Worker", "Failed tries", "Next", "Last error"],
-        "rows": page.jobs.iter().map(job_row).collect::<Value>(),
+        "titles": ["Job", "Name", "Body", "Worker", "Failed tries", "Next", "Last error"],
+        "rows": page.jobs.iter().map(|it| job_row(it, scope)).collect::<Value>(),
         "next": page.next.map(|it| it.to_string()),
     }))
 }
 
-fn job_row(job: &QueuedJob) -> Value {
+fn job_row(job: &QueuedJob, scope: &str) -> Value {
     let id = job.id.to_string();
     let mut worker = job.worker.map(|it| format!("session {}", it.0)).unwrap_or_default();
     worker.extend(job.worker_host.iter().map(|host| format!(" at {host}")));
@@ -168,7 +172,8 @@ fn job_row(job: &QueuedJob) -> Value {
     let error: Vec<_> = lines.map(|line| escape(line.as_bytes())).collect();
     let run = Change::RunNow(id.clone());
     // Beside a button that asks for a confirmation, "Cancel" would read as "never mind".
-    let cancel = ("Delete job", Change::Cancel(id.clone()));
+    let label = format!("Delete job{scope}");
+    let cancel = (label.as_str(), Change::Cancel(id.clone()));
     let actions = match job.state {
         QueuedJobState::InProgress => Vec::new(),
         QueuedJobState::Waiting => vec![cancel],
@@ -176,7 +181,7 @@ fn job_row(job: &QueuedJob) -> Value {
         _ => vec![("Retry", run), cancel],
     };
     json!({
-        "cells": [shown(job.id), preview(&job.message.body), worker, job.failures, due, error.join("\n")],
+        "cells": [shown(job.id), job.message.job_name().map(|it| preview(it)), preview(&job.message.body), worker, job.failures, due, error.join("\n")],
         "actions": actions,
     })
 }

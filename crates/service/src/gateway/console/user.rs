@@ -151,3 +151,10 @@ pub(super) async fn log_in(
         caller.login.ok_or_else(no_login)?.authenticate(&user, Secret::new(password)).await?;
     Ok(Json(json!({ "token": token.expose() })))
 }
+
+pub(super) async fn log_out(caller: ConsoleUser) -> Result<Json<()>, ApiError> {
+    if let Some(login) = caller.login {
+        login.log_out().await?;
+    }
+    Ok(Json(()))
+}

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use atoll_api::{StreamOptions, TxnOp};
 use atoll_base::{Failure, Rng};
-use atoll_cluster::auth::{Action, AuthChange, AuthMode, Password, Permission, ROOT, Secret};
+use atoll_cluster::auth::{
+    Action, AuthChange, AuthMode, OPEN_SUBJECTS, Password, Permission, ROOT, Secret,
+};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::catalog::quota::Quota;
@@ -134,6 +136,8 @@ fn random_auth_change(rng: &mut Rng, view: &Catalog, exported: &[(Bytes, Bytes)]
         (9, _) => AuthChange::DeleteUser { user },
         (10, _) => AuthChange::SetPassword { user, password },
         (11..13, _) => AuthChange::GrantRole { user, role },
+        (29, _) => AuthChange::GrantRole { user, role: OPEN_SUBJECTS.into() },
+        (30, _) => AuthChange::DeleteRole { role: OPEN_SUBJECTS.into() },
         (13, _) => AuthChange::RevokeRole { user, role },
         (14..19, _) => AuthChange::AddRole { role },
         (19, _) => AuthChange::DeleteRole { role },

@@ -5,8 +5,8 @@ use atoll_api::{Command, KeyEnd, Op, StreamOp};
 use atoll_base::{ClusterFormat, KeyspaceId, Rng};
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::{
-    AuthMode, Check, Denied, KEYSPACE_HEADER, Permission, ProtectedSubjects, ROOT, Rights,
-    SubjectUse, UserRecord,
+    AuthMode, Check, Denied, KEYSPACE_HEADER, OPEN_SUBJECTS, Permission, ProtectedSubjects, ROOT,
+    Rights, SubjectUse, UserRecord,
 };
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::{ADVISORY_PREFIX, Pattern};
@@ -191,7 +191,7 @@ impl<'a> Caller<'a> {
         let is_protected = self.reference.fed_by(subject).next().is_some()
             || all.any(|it| pattern_of(it).is_some_and(|pattern| pattern.matches(subject)));
         self.reference.mode == AuthMode::Off
-            || !is_protected
+            || !is_protected && self.user.roles.contains(OPEN_SUBJECTS)
             || self.has_subject(action, subject)
             || self.reference.fed_by(subject).any(|stream| self.has_stream(action, stream))
     }
@@ -209,9 +209,7 @@ impl<'a> Caller<'a> {
     }
 
     fn permissions(&self, action: Action) -> impl Iterator<Item = &Permission> {
-        let roles = self.user.roles.iter().filter_map(|name| self.reference.roles.get(name));
-        let all = roles.flat_map(|role| role.values());
-        all.filter(move |it| parts(it.action).any(|part| part == action))
+        permissions(self.reference, self.user, action)
     }
 
     fn is_root(&self) -> bool {
@@ -221,6 +219,45 @@ impl<'a> Caller<'a> {
     fn name_of(&self, id: KeyspaceId) -> Option<&str> {
         self.reference.keyspaces.iter().find(|(_, it)| it.id == id).map(|(name, _)| name.as_str())
     }
+}
+
+/// Whether no user can still use, or begins to use, subjects that a change has revoked.
+pub(super) fn takes_effect(before: &Reference, after: &Reference) -> bool {
+    let covers = |all: &[Pattern], subjects: &[&str]| {
+        subjects.is_empty() || all.iter().any(|it| subjects.iter().all(|one| it.matches(one)))
+    };
+    let [named_before, named] = [before, after].map(|it| {
+        Vec::from_iter(it.roles.values().flat_map(|role| role.values()).filter_map(pattern_of))
+    });
+    let opens = named_before.iter().any(|it| !covers(&named, &Vec::from_iter(subjects_of(it))));
+    let keeps = |old: &UserRecord, new: &UserRecord, action| {
+        let granted = Vec::from_iter(permissions(after, new, action).filter_map(pattern_of));
+        let usable = after.subjects.iter().filter(|((keyspace, name), _)| {
+            permissions(after, new, action)
+                .any(|it| it.keyspace == *keyspace && it.end.contains(&it.start, name))
+        });
+        usable.flat_map(|it| it.1).any(|fed| {
+            permissions(before, old, action).filter_map(pattern_of).any(|had| {
+                !covers(&granted, &Vec::from_iter(subjects_of(fed).filter(|it| had.matches(it))))
+            })
+        })
+    };
+    let mut users = after.users.iter().filter(|(_, it)| !it.roles.contains(ROOT));
+    !users.any(|(name, new)| {
+        let old = before.users.get(name);
+        opens && new.roles.contains(OPEN_SUBJECTS)
+            || old.is_some_and(|old| keeps(old, new, Read) || keeps(old, new, Write))
+    })
+}
+
+fn permissions<'a>(
+    reference: &'a Reference,
+    user: &'a UserRecord,
+    action: Action,
+) -> impl Iterator<Item = &'a Permission> {
+    let roles = user.roles.iter().filter_map(|name| reference.roles.get(name));
+    let all = roles.flat_map(|role| role.values());
+    all.filter(move |it| parts(it.action).any(|part| part == action))
 }
 
 fn parts(action: Action) -> impl Iterator<Item = Action> {

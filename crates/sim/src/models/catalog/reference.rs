@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use atoll_base::KeyspaceId;
-use atoll_cluster::auth::{Action, AuthChange, AuthMode, Permission, ROOT, UserRecord};
+use atoll_cluster::auth::{
+    Action, AuthChange, AuthMode, OPEN_SUBJECTS, Permission, ROOT, UserRecord,
+};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::catalog::quota::Quota;
 use atoll_cluster::catalog::schedule::Schedule;
@@ -94,7 +96,10 @@ impl Reference {
     pub(super) fn after(&self, change: &Change, exported: &Self) -> Option<Self> {
         let mut new = self.clone();
         match change {
-            Change::Admin(plan::Change::Users(change)) => new.change_users(change, exported)?,
+            Change::Admin(plan::Change::Users(change)) => {
+                new.change_users(change, exported)?;
+                require(super::permissions::takes_effect(self, &new))?;
+            }
             Change::Admin(plan::Change::Create(spec, minimum, _)) => new.create(spec, *minimum)?,
             Change::Admin(plan::Change::Drop(name)) => {
                 require(name != "system" && name != "default")?;
@@ -201,13 +206,13 @@ impl Reference {
             AuthChange::DeleteUser { user } => drop(users.remove(&user)?),
             AuthChange::SetPassword { user, password } => users.get_mut(&user)?.password = password,
             AuthChange::GrantRole { user, role } => {
-                require(role == ROOT || roles.contains_key(&role))?;
+                require([ROOT, OPEN_SUBJECTS].contains(&&*role) || roles.contains_key(&role))?;
                 users.get_mut(&user)?.roles.insert(role);
             }
             AuthChange::RevokeRole { user, role } => drop(users.get_mut(&user)?.roles.take(&role)?),
             AuthChange::AddRole { role } => require(roles.insert(role, BTreeMap::new()).is_none())?,
             AuthChange::DeleteRole { role } => {
-                roles.remove(&role)?;
+                require(roles.remove(&role).is_some() || role == OPEN_SUBJECTS)?;
                 users.values_mut().for_each(|user| _ = user.roles.remove(&role));
             }
             AuthChange::Grant { role, permission } => {

@@ -9,6 +9,7 @@ use atoll_base::{Feature, Timestamp};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::knobs;
@@ -26,6 +27,9 @@ use crate::stream::table::StreamTable;
 
 /// What the cleanup's budget is charged when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
+/// A stream that keeps unread messages removes the others this far below its limit. So it stays
+/// within the limit, and a restore, which loads messages before consumers, removes none.
+const HEADROOM_BYTES: u64 = 16 << 20;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
 #[derive(Clone, Copy)]
@@ -41,7 +45,7 @@ impl StreamState {
         &self,
         Kept { first, count, bytes }: Kept,
         stamp: Timestamp,
-        now: Timestamp,
+        (now, rules): (Timestamp, FormatRules),
     ) -> bool {
         if self.is_deleted {
             return true;
@@ -52,11 +56,20 @@ impl StreamState {
             Retention::Limits if self.restore() != Restore::Done => false,
             Retention::Limits => {
                 let end = self.max_age_at_head_ms().map(|age| stamp.0.saturating_add(age));
-                bytes > self.options.max_bytes
+                let is_too_large = match self.keeps_unread(rules) {
+                    true => self.must_make_room(first, bytes),
+                    false => bytes > self.options.max_bytes,
+                };
+                is_too_large
                     || self.options.max_messages.is_some_and(|max| count > max)
                     || end.is_some_and(|end| end <= now.0)
             }
         }
+    }
+
+    /// Whether a stream that keeps unread messages, and has so many bytes, removes the one at `first`.
+    fn must_make_room(&self, first: u64, bytes: u64) -> bool {
+        bytes > self.options.max_bytes - HEADROOM_BYTES && Some(first) < self.floor()
     }
 
     /// When a message, the first id or a consumer expires, or a delayed message is due.
@@ -198,7 +211,7 @@ impl StreamTable {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.expiry_time };
         stream.ids.delete_old(name, expired_at, budget, step)?;
-        let (first, now) = (stream.first, step.expiry_time);
+        let (first, now) = (stream.first, (step.expiry_time, step.counters.rules));
         let is_removable =
             |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);
         remove_messages(name, stream, budget, step, is_removable)?;
@@ -230,6 +243,7 @@ impl StreamTable {
             };
             stream.consumers.iter().any(wants_more)
                 || stream.has_dropped_backlogs
+                || stream.keeps_unread(rules) && stream.must_make_room(stream.first, stream.bytes)
                 || stream.removes_settled(step) && stream.floor() > Some(stream.first)
         })
     }

@@ -212,6 +212,7 @@ impl StreamTable {
             let bytes = all.records.iter().map(|record| record.bytes.len() as u64).sum();
             let added = Amount { messages: all.records.len() as u64, bytes };
             check_space_without(&all.replaced, name, stream, added)?;
+            check_unread(name, stream, added, step.counters.rules)?;
         }
         if stream.extended.is_some() {
             let fresh = messages.iter().zip(&all.appended).filter(|(_, it)| !it.duplicate);
@@ -362,4 +363,27 @@ fn check_space_without(
     };
     let stream = &text(name).to_string();
     Err(full(Refusal::StreamFull { stream, count, unit, limit }.to_string()))
+}
+
+/// Refuses messages for which the default limit would remove one that a consumer lacks.
+pub(crate) fn check_unread(
+    name: &Bytes,
+    stream: &StreamState,
+    added: Amount,
+    rules: FormatRules,
+) -> Result<(), Stop> {
+    let limit = stream.options.max_bytes;
+    if added.messages == 0 || stream.bytes + added.bytes <= limit || !stream.keeps_unread(rules) {
+        return Ok(());
+    }
+    let behind = stream.consumers.iter().filter(|(_, it)| it.floor() <= stream.first);
+    // A refusal is recognized by its text, in which only the first name may have spaces.
+    let names = behind.map(|(name, _)| text(name).to_string().replace(' ', "\\x20"));
+    let consumers = &Vec::from_iter(names).join(",");
+    if consumers.is_empty() {
+        // The cleanup is making room.
+        return Ok(());
+    }
+    let stream = &text(name).to_string();
+    Err(full(Refusal::StreamUnread { stream, limit, consumers }.to_string()))
 }

@@ -13,8 +13,9 @@ use crate::keys::Scope;
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
 use crate::stop::Stop;
-use crate::stream::messages::publish::{Amount, Encoded, check_extras, check_space};
+use crate::stream::messages::publish::{Amount, Encoded, check_extras, check_space, check_unread};
 use crate::stream::records::lookup::Lookup;
+use crate::stream::state::StreamState;
 use crate::stream::table::StreamTable;
 
 /// Why a schedule can't publish now.
@@ -126,9 +127,13 @@ impl StateMachine {
     /// Whether the stream would take the smallest message now.
     #[must_use]
     pub fn has_room_in(&self, stream: &Bytes) -> bool {
-        self.streams
-            .live(stream)
-            .is_ok_and(|it| check_space(stream, it, Amount { messages: 1, bytes: 1 }).is_ok())
+        self.streams.live(stream).is_ok_and(|it| self.check_room(stream, it, 1).is_ok())
+    }
+
+    fn check_room(&self, name: &Bytes, stream: &StreamState, bytes: u64) -> Result<(), Stop> {
+        let added = Amount { messages: 1, bytes };
+        check_space(name, stream, added)?;
+        check_unread(name, stream, added, self.counters.rules)
     }
 
     /// Checks that the stream would take a message of the schedule now.
@@ -148,9 +153,7 @@ impl StateMachine {
         let stamp = self.streams.clock().latest;
         let bytes = Encoded::new(&message, stamp, stamp, found.allows_ttl()).bytes.len();
         let lookup = Lookup { scope: &self.scope, reads: &view, name: stream };
-        match check_space(stream, found, Amount { messages: 1, bytes: bytes as u64 })
-            .map_err(Stop::into_failure)
-        {
+        match self.check_room(stream, found, bytes as u64).map_err(Stop::into_failure) {
             Err(failure) if failure.code == Code::TooLarge => Err(Obstacle::Message(failure)),
             Err(failure) => Err(Obstacle::Stream(failure)),
             Ok(()) => check_extras(found, [&message].into_iter(), lookup)

@@ -4,6 +4,7 @@
 //!
 //! * **LOG-1** Nothing is written while an earlier write of the node is not durable.
 
+mod erasure;
 #[cfg(test)]
 mod tests;
 
@@ -65,6 +66,7 @@ struct Worker {
     unchecked: Option<(Instant, u64)>,
     /// When the next surplus segment may be deleted.
     next_removal: Instant,
+    erasure: Option<erasure::Erasure>,
 }
 
 /// Writes that become durable together. A commit empties the group and keeps its memory.
@@ -94,7 +96,15 @@ impl Worker {
     fn new(mut writer: LogWriter, ctx: Arc<NodeContext>) -> Self {
         writer.defer_removals();
         let next_removal = Instant::now();
-        Self { ctx, writer, is_full: false, wrote: false, unchecked: None, next_removal }
+        Self {
+            ctx,
+            writer,
+            is_full: false,
+            wrote: false,
+            unchecked: None,
+            next_removal,
+            erasure: None,
+        }
     }
 
     /// Works until the queue is closed and empty.
@@ -104,7 +114,8 @@ impl Worker {
         let (mut jobs, mut group) = (Vec::new(), Group::default());
         loop {
             self.remove_surplus();
-            let has_work = self.wrote || self.writer.surplus_spares() > 0;
+            self.erase();
+            let has_work = self.wrote || self.erasure.is_some() || self.writer.surplus_spares() > 0;
             match ctx.log.take(&mut jobs, has_work.then_some(MAINTAIN_AFTER)) {
                 Taken::Items(waited) => {
                     observe(&ctx.metrics.log_wait, waited);

@@ -1,36 +1,42 @@
-//! `atoll compact --defragment`: has each node rewrite its files without the deleted data.
+//! Has each node rewrite its engine and its log without the deleted data.
 //!
-//! A node can only leave out what it has deleted. So the command first waits until the leaders have
+//! A node can only leave out what it has deleted. So an erasure first waits until the leaders have
 //! deleted the compacted history, and then until each node has applied those deletes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::LogIndex;
-use atoll_client::{Client, Code, Failure, Keyspace, NodeId, Role, ShardId};
+use atoll_client_lite::{Client, Code, Failure, Keyspace, NodeId, Role, ShardId};
 use atoll_transport::stub::etcdserverpb::maintenance_client::MaintenanceClient;
 use atoll_wire::etcd::etcdserverpb::DefragmentRequest;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
-
-use crate::exit::Problem;
-use crate::output::{Format, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node has to apply what another replica has applied already.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Defragments the nodes one after the other, so that only one disk is busy. It goes on after the
-/// failure of a node, and returns the last failure.
-pub(crate) async fn run(
+/// The metadata with which etcd's `Defragment` also erases the node's log. The response repeats it.
+pub const ERASE_METADATA: &str = "atoll-erase";
+
+/// Erases what these keyspaces have deleted, and reports the result of each node. The nodes take turns,
+/// so that only one disk is busy.
+///
+/// # Errors
+/// If the state of the keyspaces can't be read.
+pub async fn erase_deleted(
     client: &Client,
-    keyspace: &Keyspace,
-    format: Format,
-) -> Result<(), Problem> {
-    while keyspace.history().await?.iter().any(|(_, history)| history.is_collecting) {
-        sleep(POLL_INTERVAL).await;
+    keyspaces: &[Keyspace],
+    skipped: &BTreeSet<NodeId>,
+    mut report: impl FnMut(NodeId, Result<(), Failure>),
+) -> Result<(), Failure> {
+    let mut shards = Vec::new();
+    for keyspace in keyspaces {
+        while keyspace.history().await?.iter().any(|(_, history)| history.is_collecting) {
+            sleep(POLL_INTERVAL).await;
+        }
+        shards.extend(client.describe_keyspace(keyspace.name()).await?.shards);
     }
-    let shards = client.describe_keyspace(keyspace.name()).await?.shards;
     let nodes = client.cluster_status().await?.nodes;
     let replicas = Vec::from_iter(nodes.iter().flat_map(|it| it.replicas.iter().flatten()));
     let mut goals: BTreeMap<NodeId, Vec<(ShardId, LogIndex)>> = BTreeMap::new();
@@ -41,25 +47,15 @@ pub(crate) async fn run(
             goals.entry(member.node).or_default().push((shard.shard, applied));
         }
     }
-    let mut outcome = Ok(());
-    for node in nodes.iter().map(|it| &it.node) {
-        let Some(goals) = goals.get(&node.id) else { continue };
-        let id = node.id;
+    // A node without a replica may have had one earlier.
+    for node in nodes.iter().map(|it| &it.node).filter(|it| !skipped.contains(&it.id)) {
         let done = async {
-            await_applied(client, id, goals).await?;
+            await_applied(client, node.id, &goals.remove(&node.id).unwrap_or_default()).await?;
             defragment(client, &node.client_address).await
         };
-        match done.await {
-            Ok(()) => {
-                format.print(json!({ "node": id.0 }), format!("node {id} is defragmented"))?
-            }
-            Err(failure) => {
-                note!("node {id} is not defragmented: {}", failure.message);
-                outcome = Err(failure.into());
-            }
-        }
+        report(node.id, done.await);
     }
-    outcome
+    Ok(())
 }
 
 /// Waits until the node has applied each of these shards up to its index.
@@ -96,8 +92,12 @@ async fn defragment(client: &Client, address: &str) -> Result<(), Failure> {
         // The call must name a keyspace of one shard, or the node creates the keyspace `etcd`.
         let system = "system".parse().expect("the name is ASCII");
         request.metadata_mut().insert("atoll-keyspace", system);
+        request.metadata_mut().insert(ERASE_METADATA, 1.into());
         let mut node = MaintenanceClient::new(channel.clone());
         node.defragment(request).await
     });
-    call.await.map(drop)
+    if call.await?.metadata().contains_key(ERASE_METADATA) {
+        return Ok(());
+    }
+    Err(Failure::new(Code::Unsupported, "its version leaves deleted values in its log: upgrade it"))
 }
