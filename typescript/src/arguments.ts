@@ -4,7 +4,7 @@ import { invalid } from "./errors.js";
 import type { RangeEnd } from "./generated/atoll/v1/atoll.js";
 import type { Lease } from "./lease.js";
 import { NO_BYTES } from "./no-bytes.js";
-import { CALL, checkStrictly, isPlain, numberOf } from "./options.js";
+import { CALL, checkOptions, isPlain, numberOf } from "./options.js";
 import { type Duration, durationMs } from "./time.js";
 
 /** A key, value, name or body. A string is stored as UTF-8. */
@@ -93,13 +93,13 @@ export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } 
 }
 
 export function putOf(key: Data, value: Data, options: PutOptions) {
-  checkStrictly(options, ["ttlMs", "lease", ...CALL]);
+  checkOptions(options, ["ttlMs", "lease", ...CALL]);
   const { ttlMs, lease } = options;
   return { key: bytes(key), value: bytes(value), ttlMs: milliseconds("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 
 export function incrementOf(key: Data, amount: number | bigint, options: IncrementOptions) {
-  checkStrictly(options, ["min", "max", "ttlMs", ...CALL]);
+  checkOptions(options, ["min", "max", "ttlMs", ...CALL]);
   const min = options.min === undefined ? undefined : signed("min", options.min);
   const max = options.max === undefined ? undefined : signed("max", options.max);
   return {

@@ -4,7 +4,7 @@ import { AtollError, hasCode } from "./errors.js";
 import type { Job } from "./job.js";
 import { Keyspace } from "./keyspace.js";
 import { Admin } from "./methods.js";
-import { CALL, checkOptions, checkStrictly } from "./options.js";
+import { CALL, checkOptions } from "./options.js";
 import { Runner, type WorkOnQueuesOptions } from "./runner.js";
 import { type ConnectOptions, settingsOf } from "./settings.js";
 import type { Stream } from "./stream.js";
@@ -56,7 +56,7 @@ export class Client implements AsyncDisposable {
    * leaderless one must respond, by default "auto".
    */
   keyspace(name = "default", options: { copies?: Copies } = {}): Keyspace {
-    checkStrictly(options, ["copies"]);
+    checkOptions(options, ["copies"]);
     return new Keyspace(this.#connection, name, [], options.copies);
   }
 

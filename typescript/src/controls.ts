@@ -6,7 +6,7 @@ import { invalid } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/streams.js";
 import { newMessage, type PublishOptions } from "./message.js";
 import type { Fields } from "./methods.js";
-import { CALL, checkStrictly, warn } from "./options.js";
+import { CALL, checkOptions } from "./options.js";
 import { type Duration, epochMs, type Time } from "./time.js";
 
 /** At most one of these. Without any, the pause lasts until `resume`. */
@@ -63,7 +63,7 @@ export interface ScheduleInfo {
 
 /** @internal */
 export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> {
-  checkStrictly(options, ["forMs", "until", ...CALL]);
+  checkOptions(options, ["forMs", "until", ...CALL]);
   if (options.until && options.forMs !== undefined) throw invalid("a pause has forMs or until, not both");
   const untilMs = options.until == null ? undefined : integer("until", epochMs("until", options.until));
   return { forMs: milliseconds("forMs", options.forMs, 1), untilMs };
@@ -71,10 +71,10 @@ export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> 
 
 /** @internal */
 export function limitsOf(options: LimitOptions = {}): Fields<wire.StreamLimitRequest> {
-  checkStrictly(options, ["inProgress", "rate", "perMs", ...CALL]);
+  checkOptions(options, ["inProgress", "rate", "perMs", ...CALL]);
   // Rounding up would exceed the limit.
   if (!Number.isInteger(options.rate ?? 0)) throw invalid(`rate is ${options.rate}, but must be whole: change perMs`);
-  if (options.perMs !== undefined && options.rate === undefined) warn("perMs has no effect without rate");
+  if (options.perMs !== undefined && options.rate === undefined) throw invalid("perMs needs rate");
   const deliveries = integer("rate", options.rate);
   const rate =
     deliveries === undefined ? undefined : { deliveries, periodMs: milliseconds("perMs", options.perMs ?? 1000) };
@@ -84,7 +84,7 @@ export function limitsOf(options: LimitOptions = {}): Fields<wire.StreamLimitReq
 /** @internal */
 export function scheduleOf(body: Data, options: ScheduleOptions = {}): Fields<wire.Schedule> {
   const own = ["everyMs", "cron", "timeZone", "missed", "overlap", "graceMs"];
-  checkStrictly(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
+  checkOptions(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
   const { cron, timeZone, missed, overlap } = options;
   const times = {
     everyMs: milliseconds("everyMs", options.everyMs, 1),

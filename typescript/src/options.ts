@@ -4,7 +4,6 @@ import { invalid } from "./errors.js";
 
 /** The options of every call. */
 export const CALL = ["signal", "timeoutMs"];
-const WARNINGS_MAX = 100;
 
 type Type = [description: string, fits: (value: unknown) => boolean];
 
@@ -32,6 +31,7 @@ const TYPES: Record<string, Type> = {
   queue: TEXT,
   shared: FLAG,
   signal: ["an AbortSignal", (it) => typeof (it as Partial<AbortSignal>).throwIfAborted === "function"],
+  skipRemoved: FLAG,
   splitKeys: ["an array", Array.isArray],
   subjects: ["an array of strings", isTexts],
   timeZone: TEXT,
@@ -42,34 +42,20 @@ const TYPES: Record<string, Type> = {
   work: FLAG,
 };
 
-const warnings = new Set<string>();
-
-/** Refuses an option of the wrong type. An unknown one gets a warning, since released programs may pass it. */
-export function checkOptions(options: unknown, known = CALL, onUnknown = warn): void {
+/** Refuses an unknown option, and one of the wrong type. */
+export function checkOptions(options: unknown, known = CALL): void {
   if (options === undefined) return;
   if (!isPlain(options)) throw invalid(`the options have the type ${typeOf(options)}, but must be a plain object`);
   for (const [name, value] of Object.entries(options)) {
     const type = TYPES[name];
     if (!known.includes(name)) {
-      onUnknown(`there is no option ${name}, only ${known.join(", ")}`);
+      const similar = known.find((it) => it.toLowerCase().startsWith(name.toLowerCase().replaceAll("_", "")));
+      const hint = similar === undefined ? "" : `; the nearest one is ${similar}`;
+      throw invalid(`there is no option ${name}, only ${known.join(", ")}${hint}`);
     } else if (type && value !== undefined && value !== null && !type[1](value)) {
       throw invalid(`${name} has the type ${typeOf(value)}, but must be ${type[0]}`);
     }
   }
-}
-
-/** As {@link checkOptions}, but refuses an unknown option. */
-export function checkStrictly(options: object, known: string[]): void {
-  checkOptions(options, known, (message) => {
-    throw invalid(message);
-  });
-}
-
-/** Emits each warning once. */
-export function warn(message: string): void {
-  if (warnings.has(message) || warnings.size >= WARNINGS_MAX) return;
-  warnings.add(message);
-  process.emitWarning(message, "AtollWarning");
 }
 
 /** Converts a bigint, or text such as that of an environment variable. */

@@ -11,7 +11,7 @@ import type { Delivery } from "./delivery.js";
 import { AtollError, closed, invalid } from "./errors.js";
 import { ANSWER_MS_MAX, Fetcher, joinOf, type JoinOptions } from "./fetcher.js";
 import { Job, NeverRetry, RetryLater } from "./job.js";
-import { CALL, checkStrictly } from "./options.js";
+import { CALL, checkOptions } from "./options.js";
 import { QueuePoller } from "./queue-poller.js";
 import type { Stream } from "./stream.js";
 import { type Duration, durationMs } from "./time.js";
@@ -96,7 +96,7 @@ export class Runner implements AsyncDisposable {
     handler: Handler,
     options: WorkOnQueuesOptions,
   ) {
-    checkStrictly(options, OPTIONS);
+    checkOptions(options, OPTIONS);
     if (typeof Object.values(handler)[0] !== "function") throw invalid("the handler must be a function");
     options.signal?.throwIfAborted();
     const runner = new Runner(connection, streams, handler, options);
@@ -136,7 +136,8 @@ export class Runner implements AsyncDisposable {
       onChange: () => this.#changed.notifyAll(),
     };
     this.#pollers = streams.map((stream, index) => {
-      const join = joinOf(stream, options.consumer ?? "workers", this.#concurrency, options);
+      // A new consumer of a plain stream would otherwise skip the jobs that wait.
+      const join = { ...joinOf(stream, options.consumer ?? "workers", this.#concurrency, options), from: 1n };
       const tries = BigInt(join.tries ?? 0);
       const fetcher = new Fetcher(connection, join, {
         guards: stream.guards,
@@ -155,7 +156,7 @@ export class Runner implements AsyncDisposable {
    * and gives their jobs back without a failure. A further call can shorten the period.
    */
   async stop(options: StopOptions = {}): Promise<void> {
-    checkStrictly(options, ["graceMs"]);
+    checkOptions(options, ["graceMs"]);
     const graceMs = durationMs("graceMs", options.graceMs ?? GRACE_MS);
     if (!(graceMs >= 0)) throw invalid(`graceMs is ${graceMs}, but must be 0 or more`);
     this.#graceEndsAt = Math.min(this.#graceEndsAt, performance.now() + graceMs);

@@ -3,7 +3,7 @@ import { join } from "node:path";
 
 import { bytes, type Data, milliseconds } from "./arguments.js";
 import { invalid } from "./errors.js";
-import { checkOptions, checkStrictly } from "./options.js";
+import { checkOptions } from "./options.js";
 import type { Duration } from "./time.js";
 
 export interface ConnectOptions {
@@ -30,7 +30,7 @@ export type Settings = ReturnType<typeof settingsOf>;
 
 /** Completes the options from the environment. */
 export function settingsOf(options: ConnectOptions) {
-  checkStrictly(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
+  checkOptions(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
   const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
   const list = typeof endpoints === "string" ? endpoints : endpoints.join();
   const addresses = list.split(",").map((address) => address.trim());

@@ -8,7 +8,7 @@ import * as jobs from "./jobs.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
 import { Message, newMessage, PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv, type Method, Streams } from "./methods.js";
-import { CALL, checkOptions, checkStrictly } from "./options.js";
+import { CALL, checkOptions } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { Feed } from "./resource.js";
 import { Runner, type WorkOptions } from "./runner.js";
@@ -37,6 +37,8 @@ export interface ReadOptions extends CallOptions {
   from?: bigint | string;
   /** Waits for further messages instead of ending at the last one. */
   follow?: boolean;
+  /** Goes on if the stream's limits have removed the next messages, instead of failing with a `CompactedError`. */
+  skipRemoved?: boolean;
 }
 
 export interface StreamInfo {
@@ -126,7 +128,7 @@ export class Stream {
     state: jobs.QueuedJobState,
     options: jobs.ListJobsOptions = {},
   ): Promise<{ jobs: jobs.QueuedJob[]; next: string | undefined }> {
-    checkStrictly(options, ["from", "limit", ...CALL]);
+    checkOptions(options, ["from", "limit", ...CALL]);
     const from = bytes(options.from ?? "").toString();
     const request = { ...this.name, consumer: bytes(consumer), state, from, limit: jobs.pageLimit(options.limit) };
     const page = await this.#connection.read(Streams.listJobs, request, options);
@@ -259,7 +261,7 @@ export class Stream {
   async schedules(
     options: { after?: Data; limit?: number } & CallOptions = {},
   ): Promise<{ schedules: controls.ScheduleInfo[]; next: Buffer | undefined; total: bigint }> {
-    checkStrictly(options, ["after", "limit", ...CALL]);
+    checkOptions(options, ["after", "limit", ...CALL]);
     const request = { ...this.name, after: bytes(options.after ?? ""), limit: jobs.pageLimit(options.limit) };
     const { schedules, next, total } = await this.#connection.read(Streams.schedules, request, options);
     return { schedules: schedules.map(controls.scheduleInfo), next: next.length > 0 ? next : undefined, total };
@@ -288,7 +290,7 @@ export class Stream {
 
   /** Reads the messages in order, without a consumer. */
   read(options: ReadOptions = {}): Reader {
-    checkOptions(options, ["from", "follow", ...CALL]);
+    checkOptions(options, ["from", "follow", "skipRemoved", ...CALL]);
     return new Reader(this.#connection, this.name, options);
   }
 
@@ -310,7 +312,7 @@ export class Stream {
   }
 
   async #publishJob(body: Data, options: jobs.JobOptions & CallOptions, dueAtMs?: bigint): Promise<jobs.PublishedJob> {
-    checkStrictly(options, [...jobs.JOB, ...CALL]);
+    checkOptions(options, [...jobs.JOB, ...CALL]);
     const message = newMessage(body, options);
     const naming = jobs.namingOf(options);
     if (naming) return this.#publisher.publishNamed({ ...naming, message, dueAtMs }, options);
@@ -319,7 +321,7 @@ export class Stream {
 
   /** A purge that may have happened is not repeated, because that would remove later jobs too. */
   async #purge(method: typeof Streams.purgeJobs, options: CallOptions): Promise<bigint> {
-    checkStrictly(options, CALL);
+    checkOptions(options, CALL);
     const attemptMs = this.#connection.timeoutOf(options);
     const once: RepeatOptions = { ...options, attemptMs, endsAt: (error) => error.happened !== "no" };
     return (await this.#configure(method, this.name, once)).jobs;
@@ -379,7 +381,8 @@ export class Reader extends Feed<Message> {
     const pages = this.follow(Streams.read, this.#options, () => {
       const offset = this.#offsets.get(undefined);
       const from = offset === undefined || this.#suffix ? { position: this.position } : { offset };
-      return { ...this.#name, ...from, birth, follow: this.#options.follow };
+      const { follow, skipRemoved } = this.#options;
+      return { ...this.#name, ...from, birth, follow, skipRemoved };
     });
     for await (const page of pages) {
       if (page.heartbeat) continue;

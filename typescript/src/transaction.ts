@@ -30,7 +30,7 @@ import type { Keyspace } from "./keyspace.js";
 import { guardOf, type HeldLock } from "./lock.js";
 import { newMessage, PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv } from "./methods.js";
-import { checkOptions, checkStrictly } from "./options.js";
+import { checkOptions } from "./options.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import type { Stream } from "./stream.js";
 import type { Duration, Time } from "./time.js";
@@ -156,7 +156,7 @@ export class Transaction {
   }
 
   #addJob(stream: Stream, body: Data, options: JobOptions, due?: { dueAtMs: bigint | undefined }): Publication {
-    checkStrictly(options, JOB);
+    checkOptions(options, JOB);
     const message = newMessage(body, options);
     const naming = namingOf(options);
     // With an id or a name, the result names the partition.
