@@ -132,11 +132,6 @@ pub trait Connector: Send + Sync + 'static {
         Credentials::default()
     }
 
-    /// Returns the user that the client's certificate names, if it has one.
-    fn certified_name(&self) -> Option<String> {
-        None
-    }
-
     /// Opens a gRPC channel to the other services of the node at `address`. `Unsupported` by
     /// default.
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {

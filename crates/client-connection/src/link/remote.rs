@@ -59,6 +59,13 @@ pub struct RemoteLinks {
 }
 
 impl RemoteLinks {
+    /// Returns the user that the client's certificate names, if it has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn certified_name(&self) -> Option<String> {
+        self.tls.as_ref()?.common_name()
+    }
+
     /// Creates a connector with a message size limit and a connect timeout.
     #[must_use]
     pub fn new(message_bytes_max: usize, connect_timeout: Duration) -> Self {
@@ -139,10 +146,6 @@ impl Connector for RemoteLinks {
 
     fn credentials(&self) -> Credentials {
         self.credentials.clone()
-    }
-
-    fn certified_name(&self) -> Option<String> {
-        self.tls.as_ref()?.common_name()
     }
 
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {

@@ -50,9 +50,9 @@ impl Backup {
 
     /// Whether this client would have the role `root` among these users.
     fn is_root_among(&self, auth: &Auth) -> bool {
-        let links = &self.client.inner().links;
-        let credentials = links.credentials();
-        let user = match (credentials.login(), links.certified_name()) {
+        let inner = self.client.inner();
+        let credentials = inner.links.credentials();
+        let user = match (credentials.login(), inner.network.certified_name()) {
             _ if credentials.is_node() => return true,
             (Some((name, given)), _) => {
                 auth.users.get(name).filter(|it| blocking(|| password::verify(given, &it.password)))

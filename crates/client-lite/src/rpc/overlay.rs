@@ -25,10 +25,6 @@ impl Connector for Overlay {
         self.remote.credentials()
     }
 
-    fn certified_name(&self) -> Option<String> {
-        self.remote.certified_name()
-    }
-
     fn facts<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeInfo, Failure>> {
         self.remote.facts(address)
     }
