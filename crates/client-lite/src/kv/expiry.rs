@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Expiry, Op, PutOp};
-use atoll_base::{Failure, Happened, Timestamp};
+use atoll_base::{Code, Failure, Happened, Timestamp};
 use atoll_client_connection::clock::millis;
 use bytes::Bytes;
 
@@ -69,7 +69,7 @@ impl Keyspace {
         expiry: Expiry,
         ttl: Duration,
     ) -> Result<PutResponse, Failure> {
-        let op = without_lease(op);
+        check_no_lease(&op)?;
         match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
             // Also from a node that has not seen the upgrade yet.
             Err(failure)
@@ -84,10 +84,11 @@ impl Keyspace {
     }
 }
 
-/// A key has an expiry time or a lease. Released programs may give both, so that is no error.
-pub(crate) fn without_lease(op: PutOp) -> PutOp {
-    if let Some(lease) = op.lease {
-        tracing::warn!(%lease, "a put with an expiry time does not use its lease");
+/// Checks a put with an expiry time.
+pub(crate) fn check_no_lease(op: &PutOp) -> Result<(), Failure> {
+    if op.lease.is_some() {
+        let text = "put refused: a key has an expiry time or a lease, not both";
+        return Err(Failure::new(Code::InvalidArgument, text));
     }
-    PutOp { lease: None, ..op }
+    Ok(())
 }

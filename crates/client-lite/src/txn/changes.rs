@@ -10,6 +10,7 @@ use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
 use super::publication::{Cancellation, Publication};
+use crate::kv::expiry::check_no_lease;
 use crate::rpc::keys::Keys;
 
 /// Cached reads and buffered writes for one keyspace.
@@ -63,6 +64,9 @@ impl Changes {
         mut put: PutOp,
         mut expiry: Option<Expiry>,
     ) -> Result<(), Failure> {
+        if expiry.is_some() {
+            check_no_lease(&put)?;
+        }
         match self.puts.get(&put.key) {
             Some((earlier, earlier_expiry)) => {
                 if put.ignore_value && put.value.is_empty() {

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use self::changes::span;
 use self::routing::ChosenPartitions;
 use self::terms::Terms;
-use crate::kv::expiry::without_lease;
+use crate::kv::expiry::check_no_lease;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
@@ -257,13 +257,13 @@ impl Txn {
     /// As [`Txn::put_with_ttl`], with the options of a put except `lease`.
     #[must_use]
     pub fn put_op_with_ttl(self, op: PutOp, ttl: Duration) -> Self {
-        self.push(Step::ExpiringPut(without_lease(op), Expiry::After(millis(ttl))))
+        self.push(Step::ExpiringPut(op, Expiry::After(millis(ttl))))
     }
 
     /// As [`Txn::put_op_with_ttl`], for a key that expires at `time`.
     #[must_use]
     pub fn put_op_until(self, op: PutOp, time: SystemTime) -> Self {
-        self.push(Step::ExpiringPut(without_lease(op), expiry_at(time)))
+        self.push(Step::ExpiringPut(op, expiry_at(time)))
     }
 
     /// Adds a delete.
@@ -440,6 +440,11 @@ impl Txn {
 
     /// Builds the plan, resolving keyspace names to ids.
     async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
+        for (_, step) in self.then.iter().chain(&self.otherwise) {
+            if let Step::ExpiringPut(op, _) = step {
+                check_no_lease(op)?;
+            }
+        }
         let mut ids: Vec<KeyspaceId> = Vec::new();
         for name in &self.keyspaces {
             // Deliveries are lost when their keyspace loses its name, so they go by the name.

@@ -27,7 +27,6 @@ use super::routing::ChosenPartitions;
 use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
-use crate::kv::expiry::without_lease;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
@@ -289,12 +288,12 @@ impl Transaction {
     /// As [`Transaction::put_with_ttl`], with the options of [`Transaction::put_with`] except
     /// `lease`.
     pub fn put_op_with_ttl(&self, keyspace: &str, op: PutOp, ttl: Duration) {
-        self.buffer_put(keyspace, without_lease(op), Some(Expiry::After(millis(ttl))));
+        self.buffer_put(keyspace, op, Some(Expiry::After(millis(ttl))));
     }
 
     /// As [`Transaction::put_op_with_ttl`], for a key that expires at `time`.
     pub fn put_op_until(&self, keyspace: &str, op: PutOp, time: SystemTime) {
-        self.buffer_put(keyspace, without_lease(op), Some(expiry_at(time)));
+        self.buffer_put(keyspace, op, Some(expiry_at(time)));
     }
 
     fn buffer_put(&self, keyspace: &str, op: PutOp, expiry: Option<Expiry>) {
