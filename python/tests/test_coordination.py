@@ -200,7 +200,7 @@ def test_reader_counts_removed_messages(keys):
     log = keys.stream("log")
     log.create(max_messages=2)
     log.publish("1")
-    reader = log.read(follow=True)
+    reader = log.read(follow=True, skip_removed=True)
     assert reader.next().offset == 1
     for _ in range(5):
         log.publish("later")

@@ -49,7 +49,7 @@ def test_consumer_is_limited_paused_and_resumed(keys):
         assert worker.next(LONG).body == b"c"
     with pytest.raises(atoll.NotFound):
         jobs.pause("misspelled", 5)
-    with pytest.warns(RuntimeWarning, match="without rate"):
+    with pytest.raises(ValueError, match="per needs rate"):
         jobs.limit("mailer", in_progress=1, per=60)
 
 

@@ -26,8 +26,6 @@ const RESULTS = {
 /** Each has a `value`, and the `limits` that its calls get. A feed may have a `pending` item. */
 const objects = [];
 const used = new Set();
-const warnings = [];
-process.removeAllListeners("warning").on("warning", (it) => warnings.push(it.message));
 
 const camel = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 const snake = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
@@ -114,10 +112,9 @@ async function perform(call, transaction) {
   let name = camel(call.call);
   let values = call.arguments.map(decode);
   if (name === "reset") {
-    objects.length = warnings.length = 0;
+    objects.length = 0;
     return [...used];
   }
-  if (name === "warnings") return warnings;
   if (name === "gaps") return object.losses.length;
   if (name === "next") return next(object, call.options.timeout);
   if (name === "all") return all(target, call.options.work);

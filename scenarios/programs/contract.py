@@ -7,7 +7,6 @@ import json
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -19,7 +18,6 @@ LIBRARY = importlib.import_module(sys.argv[1])
 IS_BLOCKING = sys.argv[1] == "atoll.blocking"
 objects: list[Any] = []
 used: set[str] = set()
-warned: list[str] = []
 scripts: dict[Any, "Script"] = {}
 
 
@@ -128,13 +126,10 @@ async def perform(call: Any, transaction: Any = None) -> Any:
     match kind, name:
         case "atoll", "reset":
             objects.clear()
-            warned.clear()
             scripts.clear()
             return used
         case "atoll", "surface":
             return set(surface())
-        case "atoll", "warnings":
-            return warned
         case _, "all":
             return [work_on(it) for it in target] if IS_BLOCKING else [work_on(it) async for it in target]
         case "generator" | "async_generator", "next":
@@ -185,7 +180,6 @@ async def answer(request: Any) -> None:
 
 
 async def main() -> None:
-    warnings.showwarning = lambda message, *_, **__: warned.append(str(message))
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(100))
     async with asyncio.TaskGroup() as tasks:
         while line := await asyncio.to_thread(sys.stdin.readline):

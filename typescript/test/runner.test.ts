@@ -143,7 +143,7 @@ test("a handler is told when its stream is deleted, and the runner goes on with 
   const handler = (job: Job) => bodies.push(String(job.body)) === 1 && aborted(job);
   await using _runner = await stream.work(handler, { ttlMs: 4000, onError: (error) => errors.push(String(error)) });
   await until(() => bodies.length > 0);
-  await run(ATOLL, ["stream", "delete", String(stream.name.stream), "--endpoints", node]);
+  await run(ATOLL, ["stream", "delete", String(stream.name.stream), "--yes", "--endpoints", node]);
   await until(() => errors.some((it) => /job 1@\w+ is lost: .*not found/.test(it)));
   await stream.create({ work: true });
   await stream.publish("new");

@@ -265,7 +265,9 @@ class Stream:
         """Moves dead letters back into the stream, and returns their number."""
         return await run(self._native.redrive(limit))
 
-    def read(self, start: int | str | bytes | None = None, *, follow: bool = False, skip_removed: bool = False) -> "Reader":
+    def read(
+        self, start: int | str | bytes | None = None, *, follow: bool = False, skip_removed: bool = False
+    ) -> "Reader":
         """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages.
 
         It raises `Compacted` if the stream's limits have removed its next message, unless `skip_removed` is set.
