@@ -198,7 +198,10 @@ fn gather(
         let flag = || flags.get_one::<String>(name).map(|v| (v.clone(), Source::Flag));
         // A file of variables from Windows leaves a carriage return.
         let trimmed = |value: String| (value.trim_end_matches('\r').to_owned(), Source::Variable);
-        let variable = || environment(&variable(name)).map(trimmed);
+        // An empty variable is often one that a script has failed to set. It must not turn off
+        // what the file turns on, such as TLS.
+        let overrides = |(value, _): &(String, _)| !value.is_empty() || !file.contains_key(name);
+        let variable = || environment(&variable(name)).map(trimmed).filter(overrides);
         let file = || file.get(name).map(|v| (v.clone(), Source::File(path.to_owned())));
         flag().or_else(variable).or_else(file)
     };

@@ -31,6 +31,16 @@ fn precedence_is_flags_environment_file_defaults() {
 }
 
 #[test]
+fn empty_variable_does_not_turn_off_what_the_file_turns_on() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("a.toml");
+    std::fs::write(&file, "metrics_role = \"monitor\"").unwrap();
+    let args = [&NEEDED[..], &["--config", file.to_str().unwrap()]].concat();
+    let config = load_with(&args, &[("ATOLL_METRICS_ROLE", "")]).unwrap();
+    assert_eq!(config.metrics_role, "monitor");
+}
+
+#[test]
 fn errors_name_setting_value_source_and_range() {
     let error = load_with(&NEEDED, &[("ATOLL_PERSIST_BYTES", "3 MB")]).unwrap_err();
     assert_eq!(
@@ -201,7 +211,8 @@ fn documentation_matches_the_table() {
          `ATOLL_GOLDEN=write cargo test -p atoll-runtime config`.\n\n\
          A setting comes from, in this order: its flag (`--peer-listen`), its variable\n\
          (`ATOLL_PEER_LISTEN`), its key in `atoll.toml` or the file named by `--config` or\n\
-         `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \
+         `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. An empty variable does not override \
+         the file. Sizes are written as `64MiB`, \
          times as\n\
          `200ms`, `10s`, `5m`; `1.5Gi`, `1m30s` and `5 minutes` work too. In the file, a\n\
          list may be an array, and a key may be spelled like its flag. An unknown key or\n\
