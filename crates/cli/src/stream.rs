@@ -149,6 +149,9 @@ struct UpdateArgs {
     /// Maximum number of retained messages, or none
     #[arg(long, value_name = "COUNT", value_parser = count_limit)]
     max_messages: Option<u64>,
+    /// Do not ask for confirmation if the stream holds more than the new limits allow
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Args)]
@@ -265,9 +268,25 @@ impl UpdateArgs {
         if update == StreamUpdate::default() {
             return Err(Problem::usage("give --max-age, --max-bytes or --max-messages"));
         }
-        self.at.stream().await?.update(update).await?;
+        let stream = self.at.stream().await?;
+        if !self.yes && self.removes_messages(&stream).await? {
+            confirm_removal("the oldest messages, which exceed the new limit", false)?;
+        }
+        stream.update(update).await?;
         let text = format!("updated stream {}", self.at.shown());
         self.at.data.format().print(json!({ "updated": self.at.shown() }), text)
+    }
+
+    async fn removes_messages(&self, stream: &Stream) -> Result<bool, Problem> {
+        let (whole, partitions) = stream.counts().await?;
+        // The limits apply to each partition.
+        let parts = if partitions.is_empty() { vec![whole] } else { partitions };
+        // A limit of 0 is no limit, and a work stream over its limit only refuses new messages.
+        let exceeds = |held, limit: Option<u64>| limit.is_some_and(|it| it > 0 && held > it);
+        let mut plain = parts.iter().filter(|it| it.info.options.retention != Retention::Work);
+        Ok(plain.any(|it| {
+            exceeds(it.info.bytes, self.max_bytes) || exceeds(it.messages, self.max_messages)
+        }))
     }
 }
 

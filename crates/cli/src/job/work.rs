@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use atoll_job::{Functions, InputWarnings, Job, JobError, KEYSPACE_INPUT, PartSummary, part_name};
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use indicatif::HumanBytes;
 
 use crate::exit::Problem;
@@ -18,14 +19,14 @@ pub(super) struct WorkArgs {
     name: Option<String>,
     /// Mapper: a command that reads lines and prints `key TAB value`, or one of FILE.wasm, words,
     /// lines, pairs
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmpty::new())]
     map: Option<String>,
     /// Reducer: a command that reads the map output sorted by key, or one of FILE.wasm, sum, count,
     /// distinct, top:N [default: none, map only]
-    #[arg(long, value_name = "COMMAND", requires = "map")]
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmpty::new(), requires = "map")]
     reduce: Option<String>,
     /// Combiner: a command that reads the sorted pairs of one map task and prints fewer pairs
-    #[arg(long, value_name = "COMMAND", requires = "reduce")]
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmpty::new(), requires = "reduce")]
     combine: Option<String>,
     /// File or folder that the commands need and do not name, such as a module; may be repeated
     #[arg(long = "file", value_name = "PATH", requires = "map")]
@@ -46,7 +47,7 @@ pub(super) struct WorkArgs {
     #[arg(long, value_name = "N")]
     part_fields: Option<u32>,
     /// Input file, folder, glob pattern, the same at s3://BUCKET/, or keyspace:NAME; may be repeated
-    #[arg(long = "input", value_name = "PATH", required = true, num_args = 1..)]
+    #[arg(long = "input", value_name = "PATH", required = true, num_args = 1.., value_parser = NonEmpty::new())]
     inputs: Vec<String>,
     #[command(flatten)]
     records: RecordArgs,

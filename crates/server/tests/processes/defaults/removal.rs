@@ -19,6 +19,7 @@ async fn jobs_stay_without_a_command_and_a_confirmation() {
     sh.does("put key value");
     sh.refuses("stream consume mail --as sender --drain --", 2, "no command follows");
     sh.refuses("stream consume mail --as sender", 2, "--ack");
+    sh.refuses("stream consume mail --as sender --from 2 -- cat", 2, "remove the earlier jobs");
     for line in ["stream delete mail", "stream purge mail", "delete --all", "keyspace drop default"]
     {
         sh.refuses(line, 2, "use --yes to confirm");
@@ -30,6 +31,10 @@ async fn jobs_stay_without_a_command_and_a_confirmation() {
 
     sh.does("stream create events");
     sh.does("stream publish events early");
+    sh.refuses("stream update events --max-bytes 10", 2, "use --yes to confirm");
+    for flags in ["--map= --input=a", "--map=cat --reduce= --input=a", "count --input="] {
+        sh.refuses(&format!("job local {flags}"), 2, "a value is required");
+    }
     assert_eq!(sh.does("stream consume events --as billing --limit 1 -- cat"), "early");
     sh.does("stream delete events --yes");
 }
