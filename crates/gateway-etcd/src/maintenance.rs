@@ -194,11 +194,13 @@ impl maintenance_server::Maintenance for Etcd {
             let _ = call.history_collected().await;
         }
         let engine = self.ctx.engine.clone();
-        let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
+        let erases = request.metadata().contains_key(ERASE_METADATA);
+        let work = move || if erases { engine.erase() } else { engine.defragment() };
+        let done = tokio::task::spawn_blocking(work).await;
         let done = done.map_err(|error| Status::internal(error.to_string()))?;
         done.map_err(|error| Status::internal(error.to_string()))?;
         let mut response = Response::new(pb::DefragmentResponse { header: call.header_now() });
-        if request.metadata().contains_key(ERASE_METADATA) {
+        if erases {
             response.metadata_mut().insert(ERASE_METADATA, 1.into());
             self.ctx.erase_log().await.map_err(|it| atoll_transport::status::to_status(&it))?;
         }

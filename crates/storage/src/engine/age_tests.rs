@@ -72,6 +72,45 @@ fn defragmentation_frees_what_no_view_reads() {
     assert_eq!(keys(&engine, TREE), 1);
 }
 
+#[test]
+fn erasure_waits_for_a_view_that_reads_the_deleted_values() {
+    for is_long in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        flush(&engine, TREE, 0..200, Some(10_000));
+        let view = if is_long { engine.long_view(&[TREE]) } else { engine.view() };
+        flush(&engine, TREE, 1..200, None);
+        std::thread::scope(|threads| {
+            let erasure = threads.spawn(|| engine.erase());
+            settle(&engine);
+            assert!(!erasure.is_finished());
+            drop(view);
+            erasure.join().unwrap().unwrap();
+        });
+        let sizes = files_below(dir.path()).into_iter().map(|it| it.metadata().unwrap().len());
+        assert!(sizes.sum::<u64>() < 100_000);
+    }
+}
+
+#[test]
+fn erasure_removes_an_overwritten_value_or_says_that_it_lacks_space() {
+    for has_space in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let compaction_free_bytes_min = if has_space { 0 } else { 1 << 60 };
+        let options = LsmOptions { compaction_free_bytes_min, ..LsmOptions::default() };
+        let engine = LsmEngine::open(dir.path(), options).unwrap();
+        for value in ["must-go", "other"] {
+            let mut batch = WriteBatch::new();
+            batch.put(TREE, "key", value);
+            engine.write(batch).and_then(|()| engine.defragment()).unwrap();
+        }
+        let result = engine.erase();
+        let has_value = |path| std::fs::read(path).unwrap().windows(7).any(|it| it == b"must-go");
+        assert_eq!(files_below(dir.path()).into_iter().any(has_value), !has_space);
+        assert_eq!(matches!(result, Err(EngineError::DiskFull { .. })), !has_space, "{result:?}");
+    }
+}
+
 /// Opens the folder as the released builds do, and adds a table for each key to `TREE`.
 fn run_released_build(dir: &Path, had: usize, added: std::ops::Range<u32>) {
     let db = Database::builder(dir.join("fjall")).open().unwrap();

@@ -74,6 +74,8 @@ struct State {
     is_stopping: bool,
     space_requested_at: Option<Instant>,
     defragmentations_requested: u64,
+    /// The number of the last defragmentation that must leave no deleted value.
+    last_erasure: u64,
     /// `u64::MAX` once the thread has ended.
     defragmentations_complete: u64,
     /// The last defragmentation has lacked disk space.
@@ -82,6 +84,8 @@ struct State {
     failure: Option<EngineError>,
     /// The damage that has last ended the compactions of a tree.
     damage: Option<EngineError>,
+    /// Whether any tree is left out of the compactions.
+    has_damaged_tree: bool,
     /// The keyspaces with a stalled tree.
     stalled: Vec<KeyspaceId>,
 }
@@ -106,10 +110,14 @@ impl Compactions {
         self.wake();
     }
 
-    /// Returns when the garbage of all trees is removed, or the thread has ended.
-    pub(super) fn defragment(&self) -> std::result::Result<(), EngineError> {
+    /// Returns when the garbage of all trees is removed, or the thread has ended. Unless it
+    /// `erases`, a large tree keeps the files that are mostly live.
+    pub(super) fn defragment(&self, erases: bool) -> std::result::Result<(), EngineError> {
         let mut state = self.state();
         state.defragmentations_requested += 1;
+        if erases {
+            state.last_erasure = state.defragmentations_requested;
+        }
         state.has_work = true;
         self.changed.notify_all();
         let own = state.defragmentations_requested;
@@ -136,6 +144,15 @@ impl Compactions {
         self.changed.notify_all();
     }
 
+    pub(super) fn is_erasing(&self) -> bool {
+        let state = self.state();
+        state.last_erasure > state.defragmentations_complete
+    }
+
+    pub(super) fn has_damaged_tree(&self) -> bool {
+        self.state().has_damaged_tree
+    }
+
     pub(super) fn is_space_requested(&self) -> bool {
         self.state().space_requested_at.is_some_and(|at| at.elapsed() < REQUEST_LIFE)
     }
@@ -158,11 +175,13 @@ impl Compactions {
         self.state().stalled.clone()
     }
 
-    fn note_stalled(&self, progress: &BTreeMap<Tree, TreeProgress>) {
+    fn note_damage(&self, progress: &BTreeMap<Tree, TreeProgress>) {
         let trees = progress.iter().filter(|(_, it)| it.is_stalled);
         let stalled: Vec<KeyspaceId> = trees.filter_map(|(tree, _)| tree.keyspace()).collect();
         self.has_stalled.store(!stalled.is_empty(), Relaxed);
-        self.state().stalled = stalled;
+        let mut state = self.state();
+        state.stalled = stalled;
+        state.has_damaged_tree = progress.values().any(|it| it.is_damaged);
     }
 
     /// Waits for work or the idle interval. Returns false when the thread must end.
@@ -194,6 +213,8 @@ struct TreeProgress {
     rewritten_bytes: u64,
     /// One of these rewrites could not run, so that they are all planned again later.
     has_skipped: bool,
+    /// The merge for the last defragmentation, which erases, did not fit on the disk.
+    is_unerased: bool,
     examined: Examined,
     /// Tables whose rewrite could not run. They are tried again after all others.
     postponed: Vec<TableId>,
@@ -260,7 +281,7 @@ impl Compactor<'_> {
                 }
                 self.tables.delete_unused_files(handle).map_err(failed)?;
             }
-            compactions.note_stalled(&progress);
+            compactions.note_damage(&progress);
             self.tables.measure_backlog();
             if requested > complete {
                 let is_full = !self.tables.space.has(0);
@@ -274,6 +295,7 @@ impl Compactor<'_> {
                 let lacks_space = |it: &TreeProgress| {
                     it.retry_from.is_some()
                         || it.values.is_defragmentation_partial
+                        || it.is_unerased
                         || it.has_skipped && is_short
                 };
                 if is_full || !progress.values().any(is_open) {
@@ -412,6 +434,12 @@ impl Compactor<'_> {
             return self.rewrite_next(tree, progress);
         }
         let before = progress.defragmented.replace(defragmentations);
+        if before.unwrap_or(0) < defragmentations {
+            progress.is_unerased = false;
+            if self.tables.compactions.is_erasing() {
+                return self.erase(tree, progress).map(|()| false);
+            }
+        }
         let fragments =
             before.map_or_else(|| Levels::of(&tree.lsm()).fragmented_ranges(), |_| Vec::new());
         let deleted = tree.deleted_bytes.load(Relaxed);
@@ -448,6 +476,23 @@ impl Compactor<'_> {
             tree.deleted_bytes.fetch_sub(removed, Relaxed);
         }
         Ok(!progress.rewrites.is_empty())
+    }
+
+    /// Merges a tree of any size as a whole, since a single dead value can be in any of its tables.
+    fn erase(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<()> {
+        if tree.lsm().table_count() == 0 {
+            return Ok(());
+        }
+        let deleted = tree.deleted_bytes.load(Relaxed);
+        let merge = |oldest| tree.writer(COMPACTION_WAIT).major_compact(TABLE_BYTES, oldest);
+        if self.tables.space.can_spare(tree.lsm().disk_space())
+            && self.compact(tree, progress, merge)?
+        {
+            tree.deleted_bytes.fetch_sub(deleted, Relaxed);
+        } else {
+            progress.is_unerased = true;
+        }
+        Ok(())
     }
 
     /// Runs one of the planned rewrites. Returns whether it did.

@@ -40,6 +40,8 @@ struct PinnedTables {
     bytes: u64,
     /// Keeps the folder of a tree that is dropped.
     _tree: Arc<StoredTree>,
+    /// Makes an erasure wait. It is the last field, so that the files are gone before it.
+    _hold: Arc<SeqNo>,
 }
 
 impl LongView {
@@ -48,12 +50,15 @@ impl LongView {
         mut memtables: Vec<MemtableView>,
         tables: &TablesView,
         trees: &[Tree],
+        hold: &Arc<SeqNo>,
     ) -> Self {
         // Only a view with a number of its own sees a tree that is dropped later.
         for sealed in memtables.iter_mut().filter(|it| it.number == NEWEST) {
             sealed.number = sealed.memtable.hold();
         }
-        let trees = trees.iter().map(|tree| (*tree, tables.tree(*tree).map(PinnedTables::new)));
+        let trees = trees
+            .iter()
+            .map(|tree| (*tree, tables.tree(*tree).map(|it| PinnedTables::new(it, hold))));
         Self { memtables, trees: trees.collect() }
     }
 }
@@ -70,7 +75,7 @@ impl Drop for LongView {
 }
 
 impl PinnedTables {
-    fn new((tree, seqno): (&Arc<StoredTree>, SeqNo)) -> Self {
+    fn new((tree, seqno): (&Arc<StoredTree>, SeqNo), hold: &Arc<SeqNo>) -> Self {
         let version = tree.lsm().get_version_history_lock().get_version_for_snapshot(seqno);
         let values = tree.values.files();
         let scan: ScanVersion = Box::new(move |(from, to), direction| {
@@ -82,7 +87,7 @@ impl PinnedTables {
                 Direction::Backward => until_error(found.rev(), Some(values.clone())),
             })
         });
-        Self { scan, bytes: tree.disk_bytes(), _tree: Arc::clone(tree) }
+        Self { scan, bytes: tree.disk_bytes(), _tree: Arc::clone(tree), _hold: Arc::clone(hold) }
     }
 }
 

@@ -23,7 +23,7 @@ use super::flush::LsmStore;
 use super::gaps::Gaps;
 use super::holes;
 use super::long_view::LongView;
-use super::lsm_errors::error;
+use super::lsm_errors::{error, failed};
 use super::lsm_view::{LsmView, RECOVERED_ENTRIES_MAX};
 use super::options::LsmOptions;
 use super::reference::Reference;
@@ -254,8 +254,9 @@ impl Engine for LsmEngine {
     }
 
     fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
+        let hold = self.store.tables().long_views.hold();
         let (memtables, tables) = self.store.view();
-        Box::new(LongView::new(memtables, &tables, trees))
+        Box::new(LongView::new(memtables, &tables, trees, &hold))
     }
 
     fn rescue_view(&self, gaps: &Gaps) -> Box<dyn ReadView> {
@@ -337,7 +338,26 @@ impl Engine for LsmEngine {
     fn defragment(&self) -> Result<(), EngineError> {
         self.persist()?;
         self.store.flush_postponed()?;
-        self.store.tables().compactions.defragment()
+        self.store.tables().compactions.defragment(false)
+    }
+
+    fn erase(&self) -> Result<(), EngineError> {
+        self.persist()?;
+        self.store.flush_postponed()?;
+        let tables = self.store.tables();
+        // A compaction keeps the values that a view can read, and a view keeps the old files.
+        tables.outlast_views()?;
+        tables.compactions.defragment(true)?;
+        tables.outlast_views()?;
+        let mut has_damage = tables.compactions.has_damaged_tree();
+        for tree in tables.trees().values() {
+            tables.delete_unused_files(tree).map_err(|e| error("erasure", e))?;
+            has_damage |= tree.values.files().damaged_count() > 0;
+        }
+        if has_damage {
+            return Err(failed("erasure", "a damaged file can't be rewritten"));
+        }
+        Ok(())
     }
 
     fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {

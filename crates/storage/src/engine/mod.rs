@@ -260,6 +260,15 @@ pub trait Engine: Send + Sync {
         self.persist()
     }
 
+    /// As [`Engine::defragment`], but afterwards no file has a value that was overwritten or deleted
+    /// before the call. It rewrites all tables, and needs the disk space for those of one tree.
+    ///
+    /// # Errors
+    /// As [`Engine::defragment`], if a file is damaged, and if an older view lasts for a minute.
+    fn erase(&self) -> Result<(), EngineError> {
+        self.defragment()
+    }
+
     /// Reads every pair of every tree to verify all checksums. Linear in the size of the data.
     ///
     /// # Errors

@@ -94,6 +94,8 @@ pub(super) struct Tables {
     pub(super) space: FreeSpace,
     pub(super) compactions: Compactions,
     watermark: Watermark,
+    /// Long views keep their own files, so only an erasure waits for them.
+    pub(super) long_views: Watermark,
     /// Views read the tables as of this number.
     visible_seqno: SequenceNumberCounter,
     list: TreeList,
@@ -142,6 +144,7 @@ impl Tables {
             space,
             compactions: Compactions::default(),
             watermark: Watermark::new(),
+            long_views: Watermark::new(),
             visible_seqno,
             list,
             blocks,
@@ -361,6 +364,20 @@ impl Tables {
     /// A sequence number that no view is below.
     pub(super) fn oldest_in_use(&self) -> SeqNo {
         self.watermark.advance(self.visible_seqno.get())
+    }
+
+    /// Waits until the views of all earlier states of the tables have ended.
+    pub(super) fn outlast_views(&self) -> Result<(), EngineError> {
+        let (now, began) = (self.visible_seqno.get(), Instant::now());
+        while self.oldest_in_use().min(self.long_views.advance(now)) < now {
+            if began.elapsed() > Duration::from_mins(1) {
+                let why =
+                    "a long read, such as a snapshot for another node, still uses the old files";
+                return Err(failed("erasure", why));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
     }
 
     /// What the value files of all trees share.

@@ -45,7 +45,7 @@ const GARBAGE_BYTES_MIN: u64 = 256 << 10;
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 const SMALL_FILES_MIN: u64 = 16;
 const SMALL_FILES_MAX: u64 = 1024;
-/// A defragmentation of more than this keeps the files that are mostly live.
+/// A defragmentation of more than this keeps the files that are mostly live, unless it erases.
 const DEFRAGMENTED_BYTES_MAX: u64 = 4 << 30;
 /// A collection that has lacked disk space is tried again after this long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -262,7 +262,7 @@ fn end_scan(
             let (live, dead): (Vec<Usage>, Vec<Usage>) =
                 usage.into_values().partition(|it| it.live_bytes > 0);
             tables.retire_value_files(tree, dead.iter().map(|it| it.number));
-            choose(live, goal)
+            choose(live, goal, tables.compactions.is_erasing())
         }
         Phase::Copying { files, unreadable, later } => {
             tables.retire_value_files(tree, &files - &unreadable);
@@ -289,7 +289,7 @@ fn end_scan(
 }
 
 /// The files whose live values are copied, the emptiest one last.
-fn choose(mut files: Vec<Usage>, goal: Goal) -> Vec<Usage> {
+fn choose(mut files: Vec<Usage>, goal: Goal, is_erasing: bool) -> Vec<Usage> {
     let live_percent = |it: &Usage| 100 * it.live_bytes / it.bytes.max(1);
     files.sort_by_key(live_percent);
     let live: u64 = files.iter().map(|it| it.live_bytes).sum();
@@ -303,7 +303,9 @@ fn choose(mut files: Vec<Usage>, goal: Goal) -> Vec<Usage> {
         let is_wasteful = match goal {
             Goal::Ordinary => has_much_garbage && total - total / 8 > live,
             Goal::Space => live_percent(it) < 90,
-            Goal::Defragmentation if live > DEFRAGMENTED_BYTES_MAX => live_percent(it) < 75,
+            Goal::Defragmentation if live > DEFRAGMENTED_BYTES_MAX && !is_erasing => {
+                live_percent(it) < 75
+            }
             Goal::Defragmentation => it.live_bytes < it.bytes,
         };
         if is_wasteful {

@@ -318,6 +318,11 @@ impl Engine for GuardedEngine {
         self.guard.watch(self.inner.defragment(), Restart::WhenSafe)
     }
 
+    fn erase(&self) -> Result<(), EngineError> {
+        self.persist()?;
+        self.guard.watch(self.inner.erase(), Restart::WhenSafe)
+    }
+
     fn table_count(&self) -> u64 {
         self.inner.table_count()
     }
