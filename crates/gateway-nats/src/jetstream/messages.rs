@@ -1,6 +1,6 @@
 //! The calls that read and remove single messages, and purge streams.
 
-use atoll_base::Failure;
+use atoll_base::{Code, Failure};
 use atoll_client::pull::{PullOp, PullReply, Select, TAKEN_MAX};
 use atoll_client::{Message, Stream};
 use atoll_runtime::jetstream_code::{JsCode, SEALED};
@@ -171,15 +171,23 @@ pub(super) async fn delete(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
         (seq >= described.next, JsCode::DeleteFailed, "stream store EOF"),
         (seq < described.first, JsCode::DeleteFailed, "no message found"),
     ])?;
-    match remove(&stream, &None, seq, seq + 1).await? {
-        0 => Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found"))),
-        _ => {
-            let (wanted, keyspace) =
-                (&call.login.access().ctx.erasures.keyspaces, stream.keyspace().name());
-            wanted.send_if_modified(|all| !no_erase && all.insert(keyspace.to_owned()));
-            Ok(json!({ "success": true }))
-        }
+    // The first request survives a crash before the response. The second one is for an erasure that
+    // has begun between the two.
+    let request_erasure = async || if no_erase { Ok(()) } else { erase_later(call, &stream).await };
+    request_erasure().await?;
+    if remove(&stream, &None, seq, seq + 1).await? == 0 {
+        return Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found")));
     }
+    request_erasure().await?;
+    Ok(json!({ "success": true }))
+}
+
+async fn erase_later(call: &ApiCall<'_>, stream: &Stream) -> Result<(), Failure> {
+    let (ctx, name) = (call.login.access().ctx.clone(), stream.keyspace().name().to_owned());
+    let added = tokio::task::spawn_blocking(move || ctx.erasures.add_keyspaces(&[&name])).await;
+    added.map_err(std::io::Error::other).flatten().map_err(|error| {
+        Failure::new(Code::Internal, format!("the erasure can't be recorded: {error}"))
+    })
 }
 
 pub(super) async fn purge(call: &ApiCall<'_>, stream: Stream) -> ApiResult {

@@ -479,7 +479,7 @@ pub(super) fn ctx(
         pause: Pause::default(),
         isolation: Default::default(),
         quotas: Default::default(),
-        erasures: Default::default(),
+        erasures: super::erasures::Erasures::new(config.data.clone()),
         stream_stats: StreamStats::default(),
         snapshots: Default::default(),
         disk_capacity: Default::default(),

@@ -209,3 +209,25 @@ async fn erased_value_is_in_no_file_of_any_node() {
     }
     cluster.check_sound();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_is_erased_although_the_node_that_was_asked_is_killed() {
+    let mut nodes = crate::jetstream::Nodes::start(1).await;
+    let (mut nats, secret) = (nodes.connect(1).await, "message-that-must-go");
+    nats.add_stream("S", json!({})).await;
+    for body in [secret, "kept"] {
+        nats.store("S.a", "", body).await;
+    }
+    nats.must("STREAM.MSG.DELETE.S", json!({ "seq": 1 })).await;
+    nodes.cluster.kill_node(1);
+    let data = nodes.cluster.data(1);
+    assert_ne!(files_with(&data, secret), "");
+    nodes.cluster.start_node(1);
+    eventually("the erasure is done", LONG, async || {
+        let left = std::fs::read_to_string(data.join("ERASURES")).unwrap();
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    })
+    .await;
+    assert_eq!(files_with(&data, secret), "");
+    nodes.connect(1).await.must("STREAM.MSG.GET.S", json!({ "seq": 2 })).await;
+}
