@@ -45,8 +45,8 @@ impl Client {
         }
     }
 
-    /// Returns the shortest key that halves the shard with the most keys. This counts all keys, so choose the
-    /// split key yourself for large keyspaces.
+    /// Returns the shortest key that halves the shard with the most keys. This counts all keys, so
+    /// choose the split key yourself for large keyspaces.
     ///
     /// # Errors
     /// `PreconditionFailed` where no shard has two keys; otherwise as a scan.

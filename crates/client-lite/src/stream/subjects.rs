@@ -57,7 +57,7 @@ impl Stream {
     }
 
     /// [`Stream::set_subjects`] for subjects that feed no other stream. Nodes call this.
-    /// `allows` sees the subjects of all streams as they are when the change commits.
+    /// `allows` sees the users and the subjects of all streams as they are when the change commits.
     ///
     /// # Errors
     /// `AlreadyExists` if a subject would feed two streams; `PreconditionFailed` if it has other
@@ -82,7 +82,8 @@ impl Stream {
                     "the stream has other subjects",
                 ));
             }
-            all.check_unclaimed(&name, &patterns, catalog.revision()).map(|it| vec![it])
+            let unclaimed = all.check_unclaimed(&name, &patterns, catalog.revision())?;
+            Ok(vec![unclaimed, catalog.auth().unchanged()])
         };
         self.store_subjects_if(&patterns, check).await
     }

@@ -56,6 +56,16 @@ pub enum AuthChange {
     LogOut { user: String, issued_at: u64 },
 }
 
+impl Auth {
+    /// The compare that holds until a user, a role or the mode changes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unchanged(&self) -> Compare {
+        let target = CompareTarget::Mod(self.revision);
+        Compare { key: MODE_KEY.into(), end: KeyEnd::Single, target, relation: Relation::Equal }
+    }
+}
+
 impl AuthChange {
     /// Returns the next transaction of the change (AUTH-1), and how many records remain to be
     /// written by planning again after it. Only imports and deletions of roles need several.
@@ -82,13 +92,7 @@ impl AuthChange {
         let remaining = total - then.len();
         let mode = if let Self::SetMode { mode, .. } = self { *mode } else { auth.mode };
         then.push(TxnStep::put(MODE_KEY, mode.encode()));
-        let unchanged = Compare {
-            key: MODE_KEY.into(),
-            end: KeyEnd::Single,
-            target: CompareTarget::Mod(auth.revision),
-            relation: Relation::Equal,
-        };
-        Ok((TxnOp { compares: vec![unchanged], then, otherwise: Vec::new() }, remaining))
+        Ok((TxnOp { compares: vec![auth.unchanged()], then, otherwise: Vec::new() }, remaining))
     }
 
     pub(super) fn steps(&self, auth: &Auth) -> Result<Vec<TxnStep>, Failure> {

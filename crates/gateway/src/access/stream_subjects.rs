@@ -3,7 +3,7 @@
 use atoll_base::{Failure, Feature};
 use atoll_client::Stream;
 use atoll_cluster::Catalog;
-use atoll_cluster::auth::{AuthMode, Check, Level};
+use atoll_cluster::auth::{AuthMode, Check, Level, UserRecord};
 use atoll_cluster::subjects::Pattern;
 
 use super::Login;
@@ -25,7 +25,11 @@ impl Login {
         }
         // Older nodes would end the subscriptions of others because of such a stream.
         catalog.format().require_feature(Feature::UserStreamSubjects)?;
-        let caller = self.caller()?;
+        let (caller, auth) = (self.caller()?, catalog.auth());
+        // This node may not have applied a revocation yet, which the stream would then outlive.
+        let user = caller.user.as_deref().and_then(|name| auth.users.get(name));
+        let rights = &auth.rights_of(user.unwrap_or(&UserRecord::default()));
+        self.check(call, |_| Check { rights, keyspace }.stream_subjects(name, new, all))?;
         Check { rights: &caller.rights, keyspace }.pattern_limit(
             name,
             new,
