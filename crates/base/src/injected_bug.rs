@@ -209,6 +209,8 @@ bugs! {
     ReadNotHeld,
     /// Subjects are revoked although their user keeps them through a stream.
     RevocationOutlived,
+    /// The default limit of a stream removes a message that a consumer lacks.
+    UnreadMessageRemoved,
     /// Guarded writes are prepared although their session should end.
     EndingSessionProlonged,
     /// A leaderless request with the default copies waits for no other replica.

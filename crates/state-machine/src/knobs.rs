@@ -73,6 +73,8 @@ atoll_base::knobs! {
     swept_mark_bytes_max: usize = 4 << 20, tiny [1];
 
     // Streams
+    /// The limit of bytes that a stream has if nobody has chosen one.
+    default_stream_bytes: u64 = 1 << 30, tiny [4 << 10];
     /// The open messages that one consumer has in progress.
     open_window: usize = crate::stream::OPEN_MAX, tiny [2, 8];
     /// Messages that all consumers pass in one entry without a delivery, with

@@ -273,8 +273,8 @@ impl LoadSample {
         self.keys.push_back(Bytes::copy_from_slice(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
     }
 
-    /// The shortest key that halves the samples. `None` when a split would not spread the load: one key has half of it, or
-    /// it moves through the keys in order.
+    /// The shortest key that halves the samples. `None` when a split would not spread the load: one
+    /// key has half of it, or it moves through the keys in order.
     pub(crate) fn split_key(&self) -> Option<Bytes> {
         if self.keys.len() < SAMPLES {
             return None;

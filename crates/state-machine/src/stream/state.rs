@@ -170,7 +170,7 @@ impl StreamState {
     /// Nobody has chosen the default limit, so nobody has accepted that loss.
     pub(super) fn keeps_unread(&self, rules: FormatRules) -> bool {
         rules.has(Feature::UnreadMessagesKept)
-            && self.options.max_bytes == StreamOptions::default().max_bytes
+            && self.options.max_bytes == crate::knobs::default_stream_bytes()
             && self.extended.is_none()
             && !self.consumers.is_empty()
     }

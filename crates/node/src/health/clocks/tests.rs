@@ -96,6 +96,21 @@ fn nothing_begins_at_the_time_before_a_sleep() {
 }
 
 #[test]
+fn single_node_that_starts_long_after_its_last_run_ends_nothing_for_a_minute() {
+    for (pause_ms, first_end) in [(DAY_MS / 24, DAY_MS / 24), (DAY_MS, 0)] {
+        let mut cluster = Cluster::started(1);
+        let last_run = cluster.wall(0);
+        cluster.shifts_ms[0] = pause_ms;
+        cluster.monitors[0] = cluster.new_monitor(0);
+        cluster.monitors[0].resume_after(last_run);
+        cluster.run(SECOND);
+        cluster.expect(first_end, Some(pause_ms));
+        cluster.run(61 * SECOND);
+        cluster.expect(pause_ms, Some(pause_ms));
+    }
+}
+
+#[test]
 fn dispute_outlasts_a_majority_while_a_clock_is_further_ahead() {
     let mut cluster = Cluster::started(3);
     for (node, shift_ms) in [2 * DAY_MS, DAY_MS, DAY_MS].into_iter().enumerate() {

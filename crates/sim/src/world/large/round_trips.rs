@@ -5,6 +5,7 @@
 
 mod caller;
 mod ending_session;
+mod unread_messages;
 
 use std::time::Duration;
 

@@ -27,9 +27,6 @@ use crate::stream::table::StreamTable;
 
 /// What the cleanup's budget is charged when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
-/// A stream that keeps unread messages removes the others this far below its limit. So it stays
-/// within the limit, and a restore, which loads messages before consumers, removes none.
-const HEADROOM_BYTES: u64 = 16 << 20;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
 #[derive(Clone, Copy)]
@@ -69,7 +66,11 @@ impl StreamState {
 
     /// Whether a stream that keeps unread messages, and has so many bytes, removes the one at `first`.
     fn must_make_room(&self, first: u64, bytes: u64) -> bool {
-        bytes > self.options.max_bytes - HEADROOM_BYTES && Some(first) < self.floor()
+        // Room is made early. So the stream stays within its limit, and a restore, which loads
+        // messages before consumers, removes none.
+        let limit = self.options.max_bytes;
+        let is_read = Some(first) < self.floor() || atoll_base::injected_bug!(UnreadMessageRemoved);
+        bytes > limit - limit / 64 && is_read
     }
 
     /// When a message, the first id or a consumer expires, or a delayed message is due.
