@@ -126,7 +126,8 @@ impl ConsumeArgs {
             Start::Position(position) => {
                 // The position of another stream has a refusal of its own.
                 stream.read().resume(position.clone()).start().next_page().await.transpose()?;
-                true
+                // The offsets of a position with partitions can't be compared with one number.
+                position.next_in(None).is_none_or(|next| next > status.info.first.max(1))
             }
         };
         if skips_jobs && status.messages > 0 {

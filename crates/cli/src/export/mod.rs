@@ -187,6 +187,12 @@ impl ExportArgs {
 
     /// Writes one file.
     async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<Counts, Problem> {
+        let extension = file.and_then(Path::extension).and_then(|it| it.to_str());
+        if matches!(extension, Some("gz" | "zst" | "bz2" | "xz" | "zip")) {
+            return Err(Problem::usage(
+                "export does not compress: leave out the file, and pipe the output into the compressor",
+            ));
+        }
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
         let encoding = self.text.encoding();
         let needs_type = |pair: [&Bytes; 2]| {

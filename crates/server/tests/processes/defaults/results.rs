@@ -18,6 +18,7 @@ async fn records_of_one_key_stop_an_import_and_a_job() {
     sh.fails_with(&piped, sales.as_bytes(), 2, &["--last-wins"]);
     sh.does(&format!("{import} --last-wins"));
     assert_eq!(sh.does("get acme").trim(), "7");
+    sh.refuses("export all.csv.gz", 2, "does not compress");
 
     let job = "job run sort --input sales.csv --key name --value amount --output keyspace:sorted --attempts 1";
     assert!(
