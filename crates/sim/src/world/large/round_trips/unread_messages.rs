@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{JoinOp, LeaseOp, NewMessage, Op, StreamOp, StreamOptions, Worker};
 use atoll_base::{Failure, LeaseId};
 use atoll_cluster::{
@@ -48,7 +49,8 @@ fn fill(caller: &mut Caller, shard: &Descriptor) -> Option<(String, u64)> {
     let Ok(ResponseBody::Stream(StreamQueryResponse::Info(status))) = info else {
         panic!("{info:?}");
     };
-    Some((refusal.message.rsplit_once(": ")?.1.to_owned(), status.info.first))
+    let Refusal::StreamUnread { consumers, .. } = Refusal::of(&refusal)? else { return None };
+    Some((consumers.to_owned(), status.info.first))
 }
 
 fn unread_messages_stay(protocol: Protocol) -> bool {
