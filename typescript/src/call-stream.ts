@@ -41,6 +41,8 @@ export interface Attempt {
   after?: SharedCall;
   /** It is sent alone, unless it follows another. Behind a proxy, it can then reach another node. */
   isRepeat?: boolean;
+  /** Gets the id of the node's cluster, if the call asks for it and is sent alone. */
+  onCluster?: (id: string) => void;
   /** Ends a unary call. It is set when the call begins. */
   cancel?: () => void;
   /** It is set if the call goes into a stream. */

@@ -9,7 +9,7 @@ import { Metadata } from "@grpc/grpc-js";
 
 import { type Attempt, type SharedCall, SKIPPED } from "./call-stream.js";
 import { CommandIds } from "./command-ids.js";
-import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
+import { CLUSTER, Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import type { CommandId, TxnRequest } from "./generated/atoll/v1/atoll.js";
 import { KeyOrder, type Place, type Turn } from "./key-order.js";
@@ -85,7 +85,9 @@ export class Connection {
   readonly #order = new KeyOrder();
   readonly #calls = new Map<string, Semaphore>();
   #current: Endpoint;
-  #metadata = metadataOf(undefined);
+  /** The cluster that this client has met first. */
+  #cluster: string | undefined;
+  #metadata = metadataOf(undefined, undefined);
   #loggingIn: Promise<void> | undefined;
   #isClosed = false;
 
@@ -199,11 +201,11 @@ export class Connection {
     if (!this.#settings.login) return;
     try {
       const { token } = await this.poll(Auth.login, this.#settings.login, { signal });
-      this.#metadata = metadataOf(token);
+      this.#metadata = metadataOf(token, this.#cluster);
     } catch (error) {
       if (!hasCode(error, "precondition_failed")) throw withOutcome(error, "no");
       // The cluster has no users at present.
-      this.#metadata = metadataOf(undefined);
+      this.#metadata = metadataOf(undefined, this.#cluster);
     }
   }
 
@@ -242,13 +244,14 @@ export class Connection {
       }
       const route = this.#route(signal, happened);
       // A node would refuse a login that carries the old token.
-      const metadata = metadataFor(method.path, route.metadata);
+      const metadata = metadataFor(method.path, route.metadata, this.#cluster);
       const { sentAt } = route;
       const timeoutMs = Math.ceil(
         Math.min(mayRunOn ? Math.max(attemptMs, ATTEMPT_MS_MAX) : attemptMs, deadline - sentAt),
       );
       const isRepeat = failures > 0 || options.isBeside;
       const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal, after, isRepeat };
+      if (this.#cluster === undefined) attempt.onCluster = (id) => this.#stayWith(id);
       const answer = route.endpoint.call(attempt, encoded).then(method.decode);
       place?.onAttempt(after);
       // A call that fails again and again would have the later ones sent each time.
@@ -287,6 +290,13 @@ export class Connection {
         this.#repeat(method, request, deadline, { ...options, signal, isBeside: true });
       return race({ attempt, answer, happened }, repeat);
     }
+  }
+
+  #stayWith(cluster: string): void {
+    if (this.#cluster !== undefined) return;
+    this.#cluster = cluster;
+    this.#metadata = this.#metadata.clone();
+    this.#metadata.set(CLUSTER, cluster);
   }
 
   #route(signal: AbortSignal | undefined, happened: "no" | "maybe"): Route {
@@ -380,8 +390,8 @@ function queueOf({ keyspace = "", parts }: Addressed): string {
   return `${kind}keyspace ${parts?.map((part) => part.keyspace).join() ?? keyspace}`;
 }
 
-function metadataFor(path: string, usual: Metadata): Metadata {
-  if (path === Auth.login.path) return metadataOf(undefined);
+function metadataFor(path: string, usual: Metadata, cluster: string | undefined): Metadata {
+  if (path === Auth.login.path) return metadataOf(undefined, cluster);
   if (path !== Admin.listKeyspaces.path) return usual;
   // The node then answers from its own copy of the catalog, also while it is cut off.
   const metadata = usual.clone();
@@ -389,8 +399,9 @@ function metadataFor(path: string, usual: Metadata): Metadata {
   return metadata;
 }
 
-function metadataOf(token: string | undefined): Metadata {
+function metadataOf(token: string | undefined, cluster: string | undefined): Metadata {
   const metadata = new Metadata();
+  metadata.set(CLUSTER, cluster ?? "any");
   if (token) metadata.set("authorization", `Bearer ${token}`);
   return metadata;
 }

@@ -10,6 +10,9 @@ import { Failure } from "./generated/atoll/v1/atoll.js";
 import type { Settings } from "./settings.js";
 import { ignore, onAbort } from "./waiting.js";
 
+/** The header in which a client names its cluster, so that another cluster refuses the call. */
+export const CLUSTER = "atoll-cluster";
+
 /** The interval of the heartbeats that streaming calls ask for. */
 export const HEARTBEAT_MS = 1000;
 
@@ -151,7 +154,7 @@ export class Endpoint {
       const stopListening = onAbort(signal, attempt.cancel);
       let response: Buffer | undefined;
       call.start(metadata, {
-        onReceiveMetadata: ignore,
+        onReceiveMetadata: (headers) => headers.get(CLUSTER).forEach((id) => attempt.onCluster?.(String(id))),
         onReceiveMessage: (message: Buffer) => {
           this.#onResponse();
           // Its name or its connection was only slow.
@@ -209,7 +212,9 @@ export class Endpoint {
   #errorOf(status: Partial<grpc.ServiceError>, began: number): AtollError {
     const [trailer] = status.metadata?.get("atoll-failure-bin") ?? [];
     if (trailer instanceof Buffer) {
-      this.#onResponse();
+      // A channel keeps its connection to another cluster, also once the name leads to the right one again.
+      if (status.metadata?.get(CLUSTER)[0] === "other") this.#onSilence(began);
+      else this.#onResponse();
       return errorOfFailure(Failure.decode(trailer));
     }
     const details = status.details ?? status.message ?? "";

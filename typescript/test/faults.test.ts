@@ -17,6 +17,16 @@ async function newStream(db: Client) {
   return stream;
 }
 
+test("a client stays with the cluster that it met first", async () => {
+  await using own = await Cluster.start(1);
+  await using db = await own.connect({ endpoints: [...own.endpoints, node] });
+  const key = newName();
+  await db.keyspace().put(key, "own");
+  await own[Symbol.asyncDispose]();
+  await assert.rejects(db.keyspace().put(key, "other", { timeoutMs: 2000 }));
+  assert.equal(await direct.keyspace().get(key), undefined);
+});
+
 test("a program starts without a majority, and uses a leaderless keyspace", async () => {
   await using own = await Cluster.start(3);
   await using earlier = await own.connect();

@@ -296,9 +296,11 @@ impl ClientBuilder {
             let credentials = credentials.named(self.name).in_region(self.region.as_ref());
             links.with_tls(self.tls).with_credentials(credentials)
         });
+        let used_network = self.links.is_none().then(|| network.clone());
         let remote = self.links.unwrap_or_else(|| Arc::new(network.clone()));
-        let links = Arc::new(Overlay { local: self.local, remote });
-        let seed = |address: &String| NodeSessions::start(address, &links, &options).map(Arc::new);
+        let links = Arc::new(Overlay { local: self.local, remote, network: used_network });
+        let seed =
+            |address: &String| NodeSessions::start(None, address, &links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
         let mut map =

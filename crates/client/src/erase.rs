@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node has to apply what another replica has applied already.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The metadata with which etcd's `Defragment` also erases the node's log. The response repeats it.
+/// The metadata with which etcd's `Defragment` also erases the node's log. In the response it has the
+/// node's id.
 pub const ERASE_METADATA: &str = "atoll-erase";
 
 /// Erases what these keyspaces have deleted, and reports the result of each node. The nodes take turns,
@@ -51,7 +52,7 @@ pub async fn erase_deleted(
     for node in nodes.iter().map(|it| &it.node).filter(|it| !skipped.contains(&it.id)) {
         let done = async {
             await_applied(client, node.id, &goals.remove(&node.id).unwrap_or_default()).await?;
-            defragment(client, &node.client_address).await
+            defragment(client, node.id, &node.client_address).await
         };
         report(node.id, done.await);
     }
@@ -84,7 +85,7 @@ async fn await_applied(
 }
 
 /// Calls etcd's `Defragment`, which covers the node's whole engine and so has no deadline.
-async fn defragment(client: &Client, address: &str) -> Result<(), Failure> {
+async fn defragment(client: &Client, id: NodeId, address: &str) -> Result<(), Failure> {
     let (connector, credentials) = (client.connector(), client.connector().credentials());
     let channel = connector.channel(address).await?;
     let call = credentials.call(&channel, |token| async {
@@ -96,8 +97,12 @@ async fn defragment(client: &Client, address: &str) -> Result<(), Failure> {
         let mut node = MaintenanceClient::new(channel.clone());
         node.defragment(request).await
     });
-    if call.await?.metadata().contains_key(ERASE_METADATA) {
-        return Ok(());
+    match call.await?.metadata().get(ERASE_METADATA) {
+        Some(erased) if *erased == id.0.to_string() => Ok(()),
+        Some(_) => Err(Failure::new(Code::Unreachable, "its address leads to another node")),
+        None => {
+            let text = "its version leaves deleted values in its log: upgrade it";
+            Err(Failure::new(Code::Unsupported, text))
+        }
     }
-    Err(Failure::new(Code::Unsupported, "its version leaves deleted values in its log: upgrade it"))
 }

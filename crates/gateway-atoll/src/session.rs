@@ -45,7 +45,7 @@ use atoll_runtime::shares::{
 };
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::call::{decode_call, encode_answer};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, RELAYED_USER};
 use atoll_transport::node_token::MEMBER_METADATA;
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::session_server;
@@ -178,6 +178,7 @@ impl session_server::Session for Services {
             stages: BTreeMap::new(),
             message_bytes_max: self.message_bytes_max,
         }) as Self::OpenStream);
+        opened.metadata_mut().insert(NODE, self.ctx.node.0.into());
         if let Some(to) = relay_to {
             opened.metadata_mut().insert(RELAY_TO, to);
         }

@@ -201,7 +201,7 @@ impl maintenance_server::Maintenance for Etcd {
         done.map_err(|error| Status::internal(error.to_string()))?;
         let mut response = Response::new(pb::DefragmentResponse { header: call.header_now() });
         if erases {
-            response.metadata_mut().insert(ERASE_METADATA, 1.into());
+            response.metadata_mut().insert(ERASE_METADATA, self.ctx.node.0.into());
             self.ctx.erase_log().await.map_err(|it| atoll_transport::status::to_status(&it))?;
         }
         Ok(response)

@@ -95,7 +95,9 @@ pub(super) fn admit(service: &Service, head: &http::request::Parts) -> Option<Ad
         batched.count(Reason::Encoding);
         return None;
     }
-    let Some(has_users) = service.remote.admits_at_once(&head.headers) else {
+    let is_own_client = service.remote.access.ctx.check_client(&head.headers).is_ok();
+    let Some(has_users) = service.remote.admits_at_once(&head.headers).filter(|_| is_own_client)
+    else {
         batched.count(Reason::Caller);
         return None;
     };

@@ -4,7 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use atoll_transport::grpc_service::GrpcService;
+use atoll_transport::limits::{ANY_CLUSTER, CLUSTER};
 use atoll_transport::response_chunks::ResponseSlot;
+use atoll_transport::status::to_status;
 use atoll_transport::{ConnectInfo, TlsIdentity};
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
@@ -141,6 +143,14 @@ impl Service {
 
     /// Responds to any request, after checking the caller's permissions.
     pub(super) fn answer(&self, mut request: http::Request<Body>) -> ResponseFuture {
+        let ctx = &self.remote.access.ctx;
+        if let Err(failure) = ctx.check_client(request.headers()) {
+            let mut refusal = to_status(&failure).into_http();
+            refusal.headers_mut().insert(CLUSTER, http::HeaderValue::from_static("other"));
+            return Box::pin(std::future::ready(refusal));
+        }
+        let asks_for_id = request.headers().get(CLUSTER).is_some_and(|it| it == ANY_CLUSTER);
+        let asked = asks_for_id.then(|| ctx.clone());
         if request.uri().path() == calls::PATH {
             request.extensions_mut().insert(Arc::new(self.clone()));
         }
@@ -153,7 +163,12 @@ impl Service {
             })
         };
         Box::pin(async move {
-            access::grpc::serve(login, request, route).await.unwrap_or_else(Status::into_http)
+            let served = access::grpc::serve(login, request, route).await;
+            let mut response = served.unwrap_or_else(Status::into_http);
+            if let Some(id) = asked.and_then(|ctx| ctx.cluster_header()) {
+                response.headers_mut().insert(CLUSTER, id);
+            }
+            response
         })
     }
 }

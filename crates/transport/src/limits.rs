@@ -17,6 +17,13 @@ pub const RELAY_TO: &str = "atoll-relay-to";
 /// The header in which a relaying node names the session's user, or nobody. The response repeats
 /// it, since older builds would serve the session with the rights of the node.
 pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
+/// The header in which a client names the founding id of its cluster, so that another cluster refuses
+/// the call. If it is [`ANY_CLUSTER`], the response has the id. In a refusal it is `other`.
+pub const CLUSTER: &str = "atoll-cluster";
+/// The value of [`CLUSTER`] from a client that has not met a cluster yet.
+pub const ANY_CLUSTER: &str = "any";
+/// The header in which a node that opens a session names its id.
+pub const NODE: &str = "atoll-node";
 /// The header in which a client names itself. Without it, the header `user-agent` counts.
 pub const CLIENT_NAME: &str = "atoll-client-name";
 /// The header in which a client names its region.

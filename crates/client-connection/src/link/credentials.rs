@@ -1,20 +1,20 @@
 //! Token authentication: obtains a token and adds it to each call's metadata.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::Secret;
 use atoll_cluster::catalog::region::Region;
 use atoll_transport::Tls;
-use atoll_transport::limits::{CLIENT_NAME, REGION};
+use atoll_transport::limits::{ANY_CLUSTER, CLIENT_NAME, CLUSTER, REGION};
 use atoll_transport::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
 };
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
 use atoll_wire::etcd::etcdserverpb::AuthenticateRequest;
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -31,6 +31,8 @@ pub struct Credentials {
     source: Option<Arc<Source>>,
     name: Option<AsciiMetadataValue>,
     region: Option<AsciiMetadataValue>,
+    /// The cluster that the client has met first.
+    cluster: Arc<OnceLock<AsciiMetadataValue>>,
 }
 
 enum Source {
@@ -59,6 +61,7 @@ pub struct CallToken {
     member: Option<AsciiMetadataValue>,
     name: Option<AsciiMetadataValue>,
     region: Option<AsciiMetadataValue>,
+    cluster: Option<AsciiMetadataValue>,
 }
 
 impl CallToken {
@@ -77,6 +80,9 @@ impl CallToken {
         }
         if let Some(region) = self.region {
             request.metadata_mut().insert(REGION, region);
+        }
+        if let Some(cluster) = self.cluster {
+            request.metadata_mut().insert(CLUSTER, cluster);
         }
         if let Some(mut token) = self.token {
             token.set_sensitive(true);
@@ -137,6 +143,31 @@ impl Credentials {
         Self { name: AsciiMetadataValue::try_from(name.as_bytes()).ok(), ..self }
     }
 
+    /// Returns the credentials for a client that has not met a cluster yet.
+    pub(super) fn for_any_cluster(self) -> Self {
+        Self { cluster: Arc::default(), ..self }
+    }
+
+    /// Keeps all later calls to the cluster that a response names.
+    ///
+    /// # Errors
+    /// If the response to another of the first calls has named another cluster.
+    pub(super) fn stay_with_cluster(&self, response: &MetadataMap) -> Result<(), Failure> {
+        let met = response.get(CLUSTER);
+        if met.is_none_or(|met| self.cluster.get_or_init(|| met.clone()) == met) {
+            return Ok(());
+        }
+        let text = "it belongs to another cluster than the one that this client met first";
+        Err(Failure::new(Code::Unreachable, text))
+    }
+
+    fn cluster_header(&self) -> Option<AsciiMetadataValue> {
+        // A running node names its cluster in a header of its own.
+        let is_member = matches!(self.source.as_deref(), Some(Source::Node(_, Some(_))));
+        let any = || AsciiMetadataValue::from_static(ANY_CLUSTER);
+        (!is_member).then(|| self.cluster.get().cloned().unwrap_or_else(any))
+    }
+
     /// Whether these are the credentials of a node.
     #[doc(hidden)]
     pub fn is_node(&self) -> bool {
@@ -168,12 +199,13 @@ impl Credentials {
         call: impl Fn(CallToken) -> F,
     ) -> Result<T, Failure> {
         let call = |token| {
-            call(CallToken { name: self.name.clone(), region: self.region.clone(), ..token })
+            let (name, region) = (self.name.clone(), self.region.clone());
+            call(CallToken { name, region, cluster: self.cluster_header(), ..token })
         };
         let Some(source) = &self.source else {
             return call(CallToken::default()).await.map_err(failure);
         };
-        let token = source.token(channel, &CallToken::default()).await?;
+        let token = source.token(channel, &CallToken::default(), self).await?;
         let rejection = match call(token.clone()).await {
             Err(status) if from_status(&status).code == Code::Unauthenticated => status,
             done => return done.map_err(failure),
@@ -187,7 +219,7 @@ impl Credentials {
             (Source::Node(tls, _), Some(peer)) => {
                 source.node_token(&log_in_as_node(peer, tls.as_ref()).await?)
             }
-            _ => source.token(channel, &token).await?,
+            _ => source.token(channel, &token, self).await?,
         };
         call(token).await.map_err(failure)
     }
@@ -203,14 +235,20 @@ impl Source {
     }
 
     /// Returns the current token, after a login if that is the `unusable` one.
-    async fn token(&self, channel: &Channel, unusable: &CallToken) -> Result<CallToken, Failure> {
+    async fn token(
+        &self,
+        channel: &Channel,
+        unusable: &CallToken,
+        caller: &Credentials,
+    ) -> Result<CallToken, Failure> {
         let Self::Password { user, password, token, login } = self else {
             return Ok(self.node_token(NODE_CLAIM));
         };
         let token = || token.lock().unwrap_or_else(PoisonError::into_inner);
         let _turn = tokio::time::timeout(LOGIN_WAIT, login.lock()).await;
         if *token() == *unusable {
-            let new = log_in(channel, user, password).await?;
+            let headers = CallToken { cluster: caller.cluster_header(), ..CallToken::default() };
+            let new = log_in(channel, headers, user, password).await?;
             *token() = new;
         }
         Ok(token().clone())
@@ -220,13 +258,14 @@ impl Source {
 /// Boxed, so that the callers of [`Credentials::call`] don't each compile this gRPC call.
 fn log_in<'a>(
     channel: &'a Channel,
+    headers: CallToken,
     user: &'a str,
     password: &'a Secret,
 ) -> BoxFuture<'a, Result<CallToken, Failure>> {
     Box::pin(async move {
         let (name, password) = (user.to_owned(), password.expose().to_owned());
         let mut auth = AuthClient::new(channel.clone());
-        match auth.authenticate(AuthenticateRequest { name, password }).await {
+        match auth.authenticate(headers.request(AuthenticateRequest { name, password })).await {
             Ok(response) => Ok(CallToken::new(&response.get_ref().token)),
             // Users are not enabled.
             Err(status) if status.code() == tonic::Code::FailedPrecondition => {

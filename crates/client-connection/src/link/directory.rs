@@ -1,6 +1,6 @@
 //! What a client knows of other ways to a node whose client address it can't reach.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use atoll_base::NodeId;
@@ -24,6 +24,8 @@ struct State {
     connections: BTreeMap<String, Weak<Channel>>,
     /// The address of the last direct connection, unless its host is unspecified.
     reached: Option<String>,
+    /// The addresses of nodes that have last led to another node.
+    misleading: BTreeSet<String>,
 }
 
 impl Directory {
@@ -33,7 +35,21 @@ impl Directory {
 
     pub(super) fn set_nodes(&self, nodes: &mut dyn Iterator<Item = &NodeRecord>) {
         let entry = |it: &NodeRecord| (it.client_address.clone(), (it.id, it.peer_address.clone()));
-        self.lock().nodes = nodes.map(entry).collect();
+        let state = &mut *self.lock();
+        state.nodes = nodes.map(entry).collect();
+        state.misleading.retain(|address| state.nodes.contains_key(address));
+    }
+
+    pub(super) fn on_reached(&self, address: &str, is_meant_node: bool) {
+        if is_meant_node {
+            self.lock().misleading.remove(address);
+        } else {
+            self.lock().misleading.insert(address.to_owned());
+        }
+    }
+
+    pub(super) fn leads_to_other_node(&self, address: &str) -> bool {
+        self.lock().misleading.contains(address)
     }
 
     /// The id and the peer address of the node with this client address.

@@ -13,7 +13,7 @@ use atoll_base::{ClusterFormat, Code, Failure, NodeId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_transport::call::{decode_answer, encode_call};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, WireLimits};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, WireLimits};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
@@ -76,7 +76,7 @@ impl RemoteLinks {
     /// Sends these credentials with all calls.
     #[must_use]
     pub fn with_credentials(self, credentials: Credentials) -> Self {
-        Self { credentials, ..self }
+        Self { credentials: credentials.for_any_cluster(), ..self }
     }
 
     /// Encrypts the connections, if there are certificates.
@@ -90,6 +90,28 @@ impl RemoteLinks {
     #[doc(hidden)]
     pub fn set_nodes<'a>(&self, mut nodes: impl Iterator<Item = &'a NodeRecord>) {
         self.directory.set_nodes(&mut nodes);
+    }
+
+    /// As [`Connector::link`]. If a node is given, the link refuses any other.
+    #[doc(hidden)]
+    pub fn link_to(&self, node: Option<NodeId>, address: &str) -> Result<Arc<dyn Link>, Failure> {
+        let refused = |why: &dyn std::fmt::Display| {
+            let text = format!("\"{address}\" is not host:port, for example 127.0.0.1:7400: {why}");
+            Failure::new(Code::InvalidArgument, text)
+        };
+        if !has_port(address) {
+            return Err(refused(&"it has no port from 1 to 65535"));
+        }
+        self.limits.endpoint(address).map_err(|error| refused(&error))?;
+        let (links, address) = (self.clone(), address.to_owned());
+        Ok(Arc::new(RemoteLink { links, address, node, direct: Arc::default() }))
+    }
+
+    /// Whether this address of a node has last led to another node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leads_to_other_node(&self, address: &str) -> bool {
+        self.directory.leads_to_other_node(address)
     }
 
     /// Connects to the node with this client address. The error is the cause.
@@ -132,16 +154,7 @@ async fn first_of<T, E>(
 
 impl Connector for RemoteLinks {
     fn link(&self, address: &str) -> Result<Arc<dyn Link>, Failure> {
-        let refused = |why: &dyn std::fmt::Display| {
-            let text = format!("\"{address}\" is not host:port, for example 127.0.0.1:7400: {why}");
-            Failure::new(Code::InvalidArgument, text)
-        };
-        if !has_port(address) {
-            return Err(refused(&"it has no port from 1 to 65535"));
-        }
-        self.limits.endpoint(address).map_err(|error| refused(&error))?;
-        let (links, address) = (self.clone(), address.to_owned());
-        Ok(Arc::new(RemoteLink { links, address, direct: Arc::default() }))
+        self.link_to(None, address)
     }
 
     fn credentials(&self) -> Credentials {
@@ -201,6 +214,8 @@ fn clock_offset_ms(clock_ms: i64, sent_ms: i64, received_ms: i64) -> Option<i64>
 pub struct RemoteLink {
     links: RemoteLinks,
     address: String,
+    /// The node that is meant. The link of a seed takes any.
+    node: Option<NodeId>,
     /// The direct session that has ended a relayed one, for the next connection.
     direct: Arc<Mutex<Option<Connection>>>,
 }
@@ -252,7 +267,7 @@ impl RemoteLink {
     }
 
     async fn find_relay(&self) -> Option<Connection> {
-        let (node, _) = self.links.directory.node(&self.address)?;
+        let node = self.node.or_else(|| Some(self.links.directory.node(&self.address)?.0))?;
         let relays = self.links.directory.relays(&self.address);
         if relays.is_empty() {
             return None;
@@ -299,6 +314,15 @@ impl RemoteLink {
             Ok((frames, client.clone().open(request).await?))
         });
         let (frames, opened) = call.await?;
+        self.links.credentials.stay_with_cluster(opened.metadata())?;
+        let reached = opened.metadata().get(NODE).and_then(|it| it.to_str().ok()?.parse().ok());
+        if let (None, Some(meant), Some(reached)) = (relay_to, self.node, reached.map(NodeId)) {
+            self.links.directory.on_reached(&self.address, reached == meant);
+            if reached != meant {
+                let text = format!("the address of node {meant} leads to node {reached}");
+                return Err(Failure::new(Code::Unreachable, text));
+            }
+        }
         if relay_to.is_some() && !opened.metadata().contains_key(RELAY_TO) {
             return Err(Failure::new(Code::Unsupported, "the node's build relays no sessions"));
         }

@@ -87,7 +87,11 @@ impl CatalogWatcher {
         requested: u64,
         first_key: &mut FirstKey,
     ) -> Result<Arc<NodeSessions>, Failure> {
-        let is_known = self.inner.map.load().catalog.cluster().is_some();
+        let map = self.inner.map.load_full();
+        // With swapped addresses, the way to the leader is as unknown as without a catalog.
+        let is_wrong = |address| self.inner.network.leads_to_other_node(address);
+        let is_known = map.catalog.cluster().is_some()
+            && !map.catalog.reachable_nodes().any(|it| is_wrong(&it.client_address));
         if !is_known || requested == 0 {
             let node = self.read(Consistency::Stale { max: None }, first_key).await?;
             if requested == 0 {
@@ -114,6 +118,8 @@ impl CatalogWatcher {
                 .chain(routing::candidates(&map.catalog, descriptor));
             candidates.extend(nodes.filter_map(|n| map.node(n).ok()).cloned());
         }
+        // If the nodes have swapped their addresses, only a seed can fetch the catalog that says so.
+        candidates.retain(|it| !self.inner.network.leads_to_other_node(&it.address));
         candidates.extend(map.seeds.iter().cloned());
         let mut seen = std::collections::BTreeSet::new();
         candidates.retain(|c| seen.insert(c.address.clone()));

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
 use atoll_client_connection::ids::SharedIds;
-use atoll_client_connection::link::Connector as _;
 use atoll_client_connection::node_connection::NodeConnection;
 use atoll_client_connection::options::Options;
 use atoll_cluster::leaderless::unsupported;
@@ -107,12 +106,13 @@ pub(crate) struct NodeSessions {
 
 impl NodeSessions {
     pub(crate) fn start(
+        node: Option<NodeId>,
         address: &str,
         links: &Overlay,
         options: &Options,
     ) -> Result<Self, Failure> {
         let count = options.connections_per_node.clamp(1, 4);
-        let link = links.link(address)?;
+        let link = links.link_to(node, address)?;
         let is_local = links.local.contains_key(address);
         let start = |_| NodeConnection::start(address, Arc::clone(&link), is_local, options);
         let sessions = (0..count).map(start).collect();
@@ -185,7 +185,8 @@ impl ShardMap {
             let kept = self.nodes.get(&node.id).filter(|s| s.address == node.client_address);
             let sessions = match kept {
                 Some(sessions) => Ok(Arc::clone(sessions)),
-                None => NodeSessions::start(&node.client_address, links, options).map(Arc::new),
+                None => NodeSessions::start(Some(node.id), &node.client_address, links, options)
+                    .map(Arc::new),
             };
             match sessions {
                 Ok(sessions) => drop(nodes.insert(node.id, sessions)),

@@ -8,7 +8,7 @@ use atoll_base::{Code, Failure, NodeId};
 use atoll_gateway::access::{Login, SessionAccess};
 use atoll_gateway::streaming::Answers;
 use atoll_runtime::spawn::{Scope, spawn};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, RELAYED_USER};
 use atoll_transport::stub::v1::session_client::SessionClient;
 use atoll_wire::v1::{ClientFrame, ServerFrame};
 use tokio::sync::{mpsc, watch};
@@ -50,6 +50,10 @@ impl Services {
         });
         let (frames, opened) = call.await?;
         let (theirs, responses, _) = opened.into_parts();
+        if theirs.get(NODE).is_some_and(|reached| *reached != to) {
+            let text = format!("relay refused: the address of node {to:?} leads to another node");
+            return Err(Failure::new(Code::Unreachable, text));
+        }
         if user.is_some() && !theirs.contains_key(RELAYED_USER) {
             let text = "relay refused: the build of the other node takes no relayed sessions";
             return Err(Failure::new(Code::Unsupported, text));

@@ -30,6 +30,7 @@ mod copies;
 mod damage;
 mod dead_member;
 mod defaults;
+mod deployment;
 mod dev;
 mod diagnostics;
 mod disk_full;

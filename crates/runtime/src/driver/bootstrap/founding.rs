@@ -17,9 +17,10 @@ use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_client::link::{Credentials, RemoteLinks};
 use atoll_client::{Client, ClientBuilder, Options};
 use atoll_cluster::catalog::Founding;
-use atoll_cluster::{RequestBody, plan};
+use atoll_cluster::{Catalog, RequestBody, plan};
+use atoll_transport::limits::{ANY_CLUSTER, CLUSTER};
 use atoll_transport::link::MEMBER_METADATA;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderValue};
 
 use crate::config::NodeConfig;
 use crate::driver::node_context::{LocalCaller, NodeContext};
@@ -70,6 +71,31 @@ impl NodeContext {
         links.set_nodes(nodes.iter());
         let builder = Client::builder().region(config.region.clone()).on_node(node);
         builder.tls(config.tls.clone()).network(links)
+    }
+
+    /// The value of the header [`CLUSTER`] that names this node's cluster, if it knows one.
+    pub fn cluster_header(&self) -> Option<HeaderValue> {
+        // A new data folder stores the id a moment after the catalog has arrived.
+        let stored = Some(self.founding()).filter(|it| it.is_id());
+        let id = stored.or_else(|| self.catalog.with(Catalog::founding)).filter(|it| it.is_id())?;
+        Some(id.0.into())
+    }
+
+    /// Refuses a call from a client that has met another cluster before.
+    pub fn check_client(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        let Some(theirs) = headers.get(CLUSTER).filter(|it| *it != ANY_CLUSTER) else {
+            return Ok(());
+        };
+        let why = match self.cluster_header() {
+            Some(own) if own == theirs => return Ok(()),
+            Some(_) => {
+                "belongs to another cluster than the one that this client met first; if that \
+                 cluster was replaced, restart the program"
+            }
+            // Its cluster may be a new one, and a session would outlast the doubt.
+            None => "has no catalog yet",
+        };
+        Err(Failure::new(Code::Unreachable, format!("call refused: node {} {why}", self.node)))
     }
 
     /// Refuses a call from a node of another cluster (FOUND-1).

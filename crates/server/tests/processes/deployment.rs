@@ -1,0 +1,62 @@
+//! Nodes and clients after addresses, settings or folders have changed under them.
+
+use std::time::Duration;
+
+use atoll_client::{Code, NodeId};
+
+use crate::harness::{Cluster, Process, Signal, eventually};
+
+const LONG: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_stays_with_the_cluster_that_it_met_first() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let keys = cluster.client(Duration::from_secs(3)).await.keyspace("default");
+    eventually("a put", LONG, async || keys.put("order/1", "paid").await.map_err(|it| it.message))
+        .await;
+    let (data, aside) = (cluster.data(1), cluster.folder().join("aside"));
+    cluster.kill_node(1);
+    std::fs::rename(&data, &aside).unwrap();
+    cluster.start_node(1);
+    cluster.ready().await;
+    eventually("the refusal names its reason", LONG, async || {
+        let refusal = keys.put("order/2", "paid").await.unwrap_err().message;
+        if refusal.contains("belongs to another cluster") { Ok(()) } else { Err(refusal) }
+    })
+    .await;
+    let other = cluster.client(LONG).await.keyspace("default");
+    assert_eq!(other.get("order/2").await.unwrap(), None);
+
+    cluster.kill_node(1);
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&aside, &data).unwrap();
+    cluster.start_node(1);
+    let get = async || keys.get("order/1").await.map_err(|it| it.message);
+    assert_eq!(eventually("its own cluster is back", LONG, get).await.unwrap().value, "paid");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_takes_no_node_for_another() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    // Node 3 goes on advertising its address, at which node 2 is reached now.
+    let (stale, other) = (cluster.client_address(3), cluster.client_address(2));
+    cluster.kill_node(3);
+    let listener = tokio::net::TcpListener::bind(stale).await.unwrap();
+    let forward = tokio::spawn(async move {
+        let mut pipes = tokio::task::JoinSet::new();
+        while let Ok((mut caller, _)) = listener.accept().await {
+            let mut node = tokio::net::TcpStream::connect(&other).await.unwrap();
+            pipes.spawn(async move { tokio::io::copy_bidirectional(&mut caller, &mut node).await });
+        }
+    });
+    eventually("the client names the node that it has reached", LONG, async || {
+        let nodes = client.cluster_status().await.map_err(|it| it.message)?.nodes;
+        let third = nodes.into_iter().find(|it| it.node.id == NodeId(3)).unwrap();
+        let failure = third.replicas.expect_err("node 3 is down");
+        let is_named = failure.code == Code::Unreachable && failure.message.contains("to node 2");
+        if is_named { Ok(()) } else { Err(failure.message) }
+    })
+    .await;
+    forward.abort();
+}
