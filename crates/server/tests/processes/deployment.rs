@@ -60,3 +60,23 @@ async fn client_takes_no_node_for_another() {
     .await;
     forward.abort();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn longer_bootstrap_list_founds_no_second_cluster() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let mut args = cluster.args(1);
+    let list = args.iter_mut().find(|it| it.starts_with("--bootstrap=")).unwrap();
+    list.truncate(list.find(',').unwrap());
+    let _single = Process::start(cluster.folder(), "single", &args);
+    let get = ["get", "key", "--timeout=60"];
+    assert_eq!(cluster.run(&get).await.0, 1, "the single node serves");
+    for node in [2, 3] {
+        cluster.start_node(node);
+    }
+    for node in [2, 3] {
+        assert_eq!(cluster.node(node).exit_code(LONG).await, 1);
+        let (said, join) =
+            (cluster.node(node).said(), format!("--join {}", cluster.client_address(1)));
+        assert!(said.contains(&join), "{said}");
+    }
+}

@@ -10,7 +10,8 @@
 //! - **BOOT-2** If a peer has data, the leader's catalog decides. Every node marks its own record
 //!   once it has been a member ([`Incarnation`] 1). If marked, this node lost its folder and stops
 //!   with instructions. Otherwise it marks its record, and only then votes.
-//! - **BOOT-3** If too few peers respond, the node waits and logs the reason.
+//! - **BOOT-3** If too few peers respond, the node waits and logs the reason. If one has another
+//!   cluster, the node stops: the clients of these addresses would be divided between the two.
 //!
 //! A node that bootstraps the cluster votes in shard 1 before it can mark its record, but in no
 //! other shard (FOUND-2).
@@ -24,6 +25,7 @@ use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_transport::Tls;
 use atoll_transport::link::{self, IsNew, ask_founding};
+use atoll_transport::status::from_status;
 use tokio::task::JoinSet;
 
 use crate::backoff;
@@ -53,6 +55,12 @@ pub(crate) enum LostData {
          member: join with an id that was never used (atoll serve --node-id NEW --join {join})"
     )]
     Removed { node: NodeId, cluster: u64, join: String },
+    #[error(
+        "node {node} on the bootstrap list has another cluster or other settings ({why}), so this \
+         node founds none. To enter its cluster, use a new data folder and --join {join}. To \
+         found one together, give all nodes the same bootstrap and cluster_name, and new folders"
+    )]
+    OtherCluster { node: NodeId, why: String, join: String },
 }
 
 /// The result of probing the other initial members.
@@ -63,6 +71,8 @@ enum Probe {
     HasData,
     /// Too few peers responded (BOOT-3).
     Unknown(String),
+    /// This peer has another cluster, and said this (BOOT-3).
+    OtherCluster(NodeId, String),
 }
 
 /// Waits until this node may vote (BOOT-1, BOOT-2), and returns its founding id. Cancel safe: yes.
@@ -82,6 +92,10 @@ pub(crate) async fn check_bootstrap(
         let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
             Probe::AllEmpty => return Ok(Founding::PENDING),
             Probe::Unknown(why) => why,
+            Probe::OtherCluster(node, why) => {
+                let join = config.bootstrap.member(node).map(|it| it.client.clone());
+                return Err(LostData::OtherCluster { node, why, join: join.unwrap_or_default() });
+            }
             Probe::HasData => match catalog(&mut client, config, &others).await {
                 Ok((client, catalog)) => match check_record(config, ctx.cluster, &catalog)? {
                     None => return Ok(Founding::PENDING),
@@ -113,14 +127,20 @@ async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -
             (node, ask_founding(&address, identity, tls.as_ref(), PROBE_TIMEOUT).await)
         });
     }
-    let (mut new, mut silent) = (1, Vec::new());
+    let (mut new, mut silent, mut foreign) = (1, Vec::new(), None);
     while let Some(answer) = probes.join_next().await {
         match answer {
             Ok((_, Ok(true))) => new += 1,
             Ok((_, Ok(false))) => return Probe::HasData,
+            Ok((node, Err(status))) if from_status(&status).code == Code::PreconditionFailed => {
+                foreign = Some(Probe::OtherCluster(node, status.message().to_owned()));
+            }
             Ok((node, Err(status))) => silent.push(format!("node {node} ({})", status.message())),
             Err(_) => {}
         }
+    }
+    if let Some(foreign) = foreign {
+        return foreign;
     }
     if new > others.len().div_ceil(2) {
         return Probe::AllEmpty;
