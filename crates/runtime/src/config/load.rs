@@ -16,7 +16,10 @@ use super::{Bootstrap, Member};
 /// Variables that are no settings: those of clients, and those that `atoll` sets for its commands.
 const OTHER_VARIABLES: &str = "config endpoints keyspace user password_file context contexts_file \
     client_name guard guard_ids lock lock_token lock_session stream offset partition subject key \
-    failures schedule due dev_console bin";
+    failures schedule due dev_console bin default_data";
+
+/// The variable in which the container image names the data folder of a node that has no other.
+const DEFAULT_DATA: &str = "ATOLL_DEFAULT_DATA";
 
 /// Where a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,7 +109,24 @@ pub fn load(
 ) -> Result<NodeConfig, ConfigError> {
     let path = file_path(flags, &environment);
     let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
-    gather(flags, environment, &file, &path.unwrap_or_default())
+    let config = gather(flags, &environment, &file, &path.unwrap_or_default())?;
+    let default = environment(DEFAULT_DATA).filter(|it| !it.is_empty()).map(PathBuf::from);
+    // A node that joins gets its data from the others.
+    if let Some(default) = default.filter(|_| !has_node(&config.data) && !config.is_joining())
+        && let Some(used) =
+            [default.with_file_name("trial"), default].into_iter().find(|it| has_node(it))
+    {
+        let (used, new) = (used.display(), config.data.display());
+        return Err(ConfigError::Conflict(format!(
+            "{used} has the data of a node, and this one would start empty in {new}: set data to \
+             {used}, or use another volume. To start empty anyway, set data, and make {DEFAULT_DATA} empty"
+        )));
+    }
+    Ok(config)
+}
+
+fn has_node(folder: &Path) -> bool {
+    folder.join("IDENTITY").exists()
 }
 
 /// The settings of a single node in `folder` that serves other machines without TLS. `None` if the
@@ -118,30 +138,25 @@ pub fn load_trial(
     folder: &Path,
 ) -> Option<Result<NodeConfig, ConfigError>> {
     let is_given = |name| flags.contains_id(name) || environment(&variable(name)).is_some();
-    let is_real = ["node_id", "bootstrap", "join", "tls_dir"].into_iter().any(is_given);
-    // The image names the folder `data` beside the trial's, which stays empty until a real node has run.
-    let is_unused = |data: &Path| match data.read_dir() {
-        Ok(mut entries) => entries.next().is_none(),
-        Err(error) => error.kind() == ErrorKind::NotFound,
+    let is_real = ["node_id", "data", "bootstrap", "join", "tls_dir"].into_iter().any(is_given);
+    // The image's folder stays empty until a real node has run. One that has lost files counts too.
+    let is_used = |data: String| match Path::new(&data).read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
     };
-    let data = environment("ATOLL_DATA").map(PathBuf::from);
-    let has_data = flags.contains_id("data")
-        || data.is_some_and(|it| it != folder.with_file_name("data") || !is_unused(&it));
+    let has_data = environment(DEFAULT_DATA).is_some_and(is_used);
     if is_real || has_data || file_path(flags, &environment).is_some() {
         return None;
     }
+    let folder = folder.display().to_string();
     let settings = [
         ("node_id", "1"),
+        ("data", &folder),
         ("listen", "0.0.0.0:7400"),
         ("http_listen", "0.0.0.0:7402"),
         ("insecure_listen", "true"),
     ];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    // The image's variable names the folder of a real node, which a trial must not open.
-    let environment = |name: &str| match name {
-        "ATOLL_DATA" => Some(folder.display().to_string()),
-        name => environment(name),
-    };
     Some(gather(flags, environment, &settings.into(), Path::new("--or-trial")))
 }
 
@@ -203,7 +218,8 @@ fn gather(
         let overrides = |(value, _): &(String, _)| !value.is_empty() || !file.contains_key(name);
         let variable = || environment(&variable(name)).map(trimmed).filter(overrides);
         let file = || file.get(name).map(|v| (v.clone(), Source::File(path.to_owned())));
-        flag().or_else(variable).or_else(file)
+        let image = || environment(DEFAULT_DATA).filter(|_| name == "data");
+        flag().or_else(variable).or_else(file).or_else(|| Some((image()?, Source::Default)))
     };
     for name in REMOVED {
         if let Some((_, from)) = given(name) {

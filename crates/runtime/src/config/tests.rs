@@ -93,14 +93,35 @@ fn trial_is_only_for_a_node_without_settings() {
     }
 
     let volume = tempfile::tempdir().unwrap();
-    let is_trial = |data: &Path| {
-        let environment = |name: &str| (name == "ATOLL_DATA").then(|| data.display().to_string());
-        load_trial(&flags, environment, &volume.path().join("trial")).is_some()
+    let data = volume.path().display().to_string();
+    let environment = |name: &str| (name == "ATOLL_DEFAULT_DATA").then(|| data.clone());
+    assert_eq!(
+        load_trial(&flags, environment, Path::new("t")).unwrap().unwrap().data,
+        Path::new("t")
+    );
+    std::fs::create_dir(volume.path().join("log")).unwrap();
+    assert!(load_trial(&flags, environment, Path::new("t")).is_none());
+}
+
+#[test]
+fn folder_of_the_image_overrules_no_setting_and_its_data_is_not_left_behind() {
+    let volume = tempfile::tempdir().unwrap();
+    let [file, default, trial] = ["a.toml", "data", "trial"].map(|it| volume.path().join(it));
+    std::fs::write(&file, "data = \"own\"").unwrap();
+    let data = |args: &[&str]| {
+        let image = [("ATOLL_DEFAULT_DATA", default.to_str().unwrap()), ("ATOLL_NODE_ID", "1")];
+        load_with(args, &image).map(|config| config.data)
     };
-    let data = volume.path().join("data");
-    assert!(is_trial(&data) && !is_trial(&volume.path().join("node1")));
-    std::fs::create_dir_all(data.join("log")).unwrap();
-    assert!(!is_trial(&data));
+    let with_file = ["--config", file.to_str().unwrap()];
+    assert_eq!(data(&[]).unwrap(), default);
+    assert!(data(&with_file).unwrap().ends_with("own"));
+    for used in [&trial, &default] {
+        std::fs::create_dir(used).unwrap();
+        std::fs::write(used.join("IDENTITY"), "").unwrap();
+        assert!(data(&with_file).unwrap_err().contains("would start empty"));
+        assert_eq!(data(&[]).is_ok(), used == &default);
+        assert!(data(&["--data", used.to_str().unwrap()]).is_ok());
+    }
 }
 
 #[test]
