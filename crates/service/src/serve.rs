@@ -12,6 +12,7 @@ use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::Tls;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
 
 use crate::instance::{Instance, Listeners};
 use crate::log_targets;
@@ -83,13 +84,14 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     }
     restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);
+    let starting = exit_at_stop_signal()?;
     NetworkThreads::run(config.network_threads(), async {
         // Before the start, which may take long: without a handler the signal ends the process.
         spawn(
             Scope::Shared("the handler of SIGHUP"),
             reload_on(signal(SignalKind::hangup())?, config.tls.clone()),
         );
-        let (node, mut signals) = start(config).await?;
+        let (node, mut signals) = start(config, starting).await?;
         let systemd = Notifier::from_environment();
         let fatal_error = tokio::select! {
             signal = signals.first() => {
@@ -128,7 +130,31 @@ fn warn_of_unspecified_host(config: &NodeConfig) {
     }
 }
 
-async fn start(mut config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
+/// Ends the process at SIGINT or SIGTERM, until the result is dropped. Process 1 gets no signal that
+/// it has no handler for, and the recovery of the data may block the main thread for long.
+fn exit_at_stop_signal() -> std::io::Result<oneshot::Sender<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let mut signals = runtime.block_on(async { StopSignals::listen() })?;
+    let (starting, started) = oneshot::channel();
+    std::thread::Builder::new().name("start-signals".into()).spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = started => {}
+                signal = signals.first() => {
+                    tracing::info!(signal, "stopped during the start");
+                    std::process::exit(0);
+                }
+            }
+        });
+    })?;
+    Ok(starting)
+}
+
+async fn start(
+    mut config: NodeConfig,
+    starting: oneshot::Sender<()>,
+) -> anyhow::Result<(Instance, StopSignals)> {
     for warning in &config.deprecated {
         tracing::warn!("{warning}");
     }
@@ -150,6 +176,7 @@ async fn start(mut config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)
         .with_context(|| format!("node {id} can't start"))?;
     // Install the handlers first: a signal may immediately follow the log line below.
     let signals = StopSignals::listen()?;
+    drop(starting);
     let at = node.addresses();
     tracing::info!(node = id.0, client = %at.client, peer = %at.peer, http = %at.http,
         data = %data.display(), bootstrap = members, "node is up");

@@ -8,6 +8,14 @@ use crate::harness::{Cluster, Process, Signal, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
+async fn await_put(cluster: &Cluster) {
+    eventually("a node serves", LONG, async || match cluster.run(&["put", "key", "1"]).await {
+        (0, _) => Ok(()),
+        (_, said) => Err(said),
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_stays_with_the_cluster_that_it_met_first() {
     let mut cluster = Cluster::start(1, &[]).await;
@@ -68,8 +76,7 @@ async fn longer_bootstrap_list_founds_no_second_cluster() {
     let list = args.iter_mut().find(|it| it.starts_with("--bootstrap=")).unwrap();
     list.truncate(list.find(',').unwrap());
     let _single = Process::start(cluster.folder(), "single", &args);
-    let get = ["get", "key", "--timeout=60"];
-    assert_eq!(cluster.run(&get).await.0, 1, "the single node serves");
+    await_put(&cluster).await;
     for node in [2, 3] {
         cluster.start_node(node);
     }
@@ -79,4 +86,42 @@ async fn longer_bootstrap_list_founds_no_second_cluster() {
             (cluster.node(node).said(), format!("--join {}", cluster.client_address(1)));
         assert!(said.contains(&join), "{said}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_waits_to_join_handles_a_stop_signal() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.start_node(1);
+    eventually("the only founder listens", LONG, async || {
+        let said = cluster.node(1).said();
+        if said.contains("node is up") { Ok(()) } else { Err(said) }
+    })
+    .await;
+    let node = cluster.prepare_node();
+    let mut args = cluster.args(node);
+    args.retain(|it| !it.starts_with("--join="));
+    args.push(format!("--join={}", cluster.client_address(1)));
+    let mut joiner = Process::start(cluster.folder(), "joiner", &args);
+    eventually("the node waits", LONG, async || {
+        let said = joiner.said();
+        if said.contains("waiting for the cluster") { Ok(()) } else { Err(said) }
+    })
+    .await;
+    joiner.send(Signal::Terminate);
+    // Without a handler the signal would kill it, but not if it were process 1.
+    assert_eq!(joiner.exit_code(LONG).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_goes_on_without_its_working_folder() {
+    let cluster = Cluster::prepare(1, &[]);
+    let folder = tempfile::tempdir().unwrap();
+    let mut node = Process::start(folder.path(), "node", &cluster.args(1));
+    await_put(&cluster).await;
+    drop(folder);
+    for line in ["keyspace create new", "put key 1 -k new", "compact -k new --defragment"] {
+        let (code, said) = cluster.run(&Vec::from_iter(line.split(' '))).await;
+        assert_eq!(code, 0, "{line}: {said}");
+    }
+    assert!(node.ended().is_none());
 }

@@ -339,6 +339,10 @@ impl TreeList {
 
     fn open_tree(&self, number: u64, tree: Tree) -> Result<StoredTree> {
         let path = folder_of(&self.root, number);
+        // The library resolves a relative default path, and panics if the working folder is deleted.
+        if self.root.is_absolute() && std::env::current_dir().is_err() {
+            std::env::set_current_dir(&self.root)?;
+        }
         let config = Config::new(&path, self.next_seqno.clone(), self.visible_seqno.clone());
         let values = ValueFiles::open(tree, &path, Arc::clone(&self.values))?;
         let shared = (self.open)(config, tree)?;
