@@ -347,7 +347,7 @@ impl Engine for LsmEngine {
         let tables = self.store.tables();
         // A compaction keeps the values that a view can read, and a view keeps the old files.
         tables.outlast_views()?;
-        tables.compactions.defragment(true)?;
+        let merged = tables.compactions.defragment(true);
         tables.outlast_views()?;
         let mut has_damage = tables.compactions.has_damaged_tree();
         for tree in tables.trees().values() {
@@ -357,7 +357,7 @@ impl Engine for LsmEngine {
         if has_damage {
             return Err(failed("erasure", "a damaged file can't be rewritten"));
         }
-        Ok(())
+        merged
     }
 
     fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {

@@ -168,6 +168,11 @@ impl ValueCollector {
                 copy(tables, flushing, tree, files, unreadable, &mut collection.after)
             }
         };
+        if let Phase::Copying { unreadable, .. } = &collection.phase {
+            // Such a file stays, with its dead values.
+            self.is_defragmentation_partial |=
+                !unreadable.is_empty() && tables.compactions.is_erasing();
+        }
         let next = match is_complete {
             Ok(true) => end_scan(tables, tree, collection),
             Ok(false) => Ok(Some(collection)),
