@@ -195,6 +195,14 @@ pub struct GetArgs {
 
 impl GetArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
+        self.get().await.map_err(|problem| match problem {
+            // A read has no effect, even if its last attempt got no response.
+            Problem::Failure(it) => Problem::Failure(it.with_happened(Happened::No)),
+            other => other,
+        })
+    }
+
+    async fn get(self) -> Result<Ended, Problem> {
         let encoding = self.kv.text.encoding();
         if self.raw && self.kv.format() == Format::Json {
             return Err(Problem::usage("--raw cannot be used with --output json"));
