@@ -227,8 +227,8 @@ async fn clients_of_etcd_and_nats_get_their_own_errors() {
     assert!(error.contains("keyspace default is over its byte quota"), "{error}");
     assert!(nats.store("S.a", "KV-Operation: DEL", "").await["error"].is_null());
     // These arrive together, so the node makes one batch of them.
-    let (put, delete) = ("PUB S.a pull 1\r\nx", "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n");
-    nats.send(&format!("{put}\r\nHPUB S.a pull 31 31\r\n{delete}\r\n{put}")).await;
+    let (put, delete) = ("PUB S.a _INBOX.pull 1\r\nx", "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n");
+    nats.send(&format!("{put}\r\nHPUB S.a _INBOX.pull 31 31\r\n{delete}\r\n{put}")).await;
     for is_stored in [false, true, false] {
         let ack = nats.try_next("pull").await.expect("an acknowledgement");
         assert_eq!(!bodies(&[ack])[0].contains("error"), is_stored);
