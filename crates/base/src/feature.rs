@@ -409,7 +409,8 @@ features! {
         Format8Rules = "upgrades by a leader",
         /// A shard accepts only the guards of its own locks, and so needs no fencing marks.
         OwnGuardsOnly = "guards without fencing marks",
-        /// The default limit of a stream's bytes removes no message that a consumer lacks.
+        /// The default limit of a stream's bytes removes no message that a consumer lacks, and the
+        /// start of a work stream's first consumer removes no job.
         UnreadMessagesKept = "streams that keep unread messages",
     }
 }

@@ -106,37 +106,10 @@ impl ConsumeArgs {
                  and remove the jobs; atoll stream read only prints them",
             ));
         }
-        self.check_start(&stream).await?;
         let client = self.at.data.keyspace().await?.client().clone();
         let ended = self.consume(&stream).await;
         client.close().await;
         ended
-    }
-
-    /// Refuses a start that would remove jobs which nobody has run.
-    async fn check_start(&self, stream: &atoll_client::Stream) -> Result<(), Problem> {
-        let Some(from) = &self.from else { return Ok(()) };
-        let (status, _) = stream.counts().await?;
-        let is_first_consumer = status.info.consumers.is_empty();
-        if status.info.options.retention != Retention::Work || !is_first_consumer {
-            return Ok(());
-        }
-        let skips_jobs = match from {
-            Start::Offset(offset) => *offset > status.info.first.max(1),
-            Start::Position(position) => {
-                // The position of another stream has a refusal of its own.
-                stream.read().resume(position.clone()).start().next_page().await.transpose()?;
-                // The offsets of a position with partitions can't be compared with one number.
-                position.next_in(None).is_none_or(|next| next > status.info.first.max(1))
-            }
-        };
-        if skips_jobs && status.messages > 0 {
-            return Err(Problem::usage(
-                "--from would remove the earlier jobs of a work stream that has no other consumer: \
-                 leave it out, or remove them with atoll stream cancel or purge",
-            ));
-        }
-        Ok(())
     }
 
     async fn consume(&self, stream: &atoll_client::Stream) -> Result<Ended, Problem> {

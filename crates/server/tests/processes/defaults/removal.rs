@@ -19,7 +19,7 @@ async fn jobs_stay_without_a_command_and_a_confirmation() {
     sh.does("put key value");
     sh.refuses("stream consume mail --as sender --drain --", 2, "no command follows");
     sh.refuses("stream consume mail --as sender", 2, "--ack");
-    sh.refuses("stream consume mail --as sender --from 2 -- cat", 2, "remove the earlier jobs");
+    sh.refuses("stream consume mail --as sender --from 2 -- cat", 3, "remove the earlier jobs");
     for line in ["stream delete mail", "stream purge mail", "delete --all", "keyspace drop default"]
     {
         sh.refuses(line, 2, "use --yes to confirm");

@@ -97,6 +97,21 @@ impl StreamTable {
             return refuse(Code::InvalidArgument, text);
         }
         let is_new = self.check_join(&name, &consumer, worker, by_key)?;
+        let stream = self.live(&name)?;
+        // Without another consumer that needs them, a work stream would remove the earlier jobs.
+        if stream.options.retention == Retention::Work
+            && stream.consumers.is_empty()
+            && stream.bytes > 0
+            && from > Some(stream.first)
+            && step.counters.rules.has(Feature::UnreadMessagesKept)
+        {
+            let text = format!(
+                "the first consumer of a work stream can't start after offset {}, which would remove \
+                 the earlier jobs: give no start, or cancel those jobs",
+                stream.first
+            );
+            return refuse(Code::PreconditionFailed, text);
+        }
         // A dead-letter stream has no dead-letter stream of its own.
         let tries = if is_dead_letters(&name) { Some(0) } else { tries };
         let before = self.live(&name)?.consumers.get(&consumer).map(|found| found.tries);
