@@ -305,6 +305,12 @@ impl Accepted {
         self.tcp().peer_addr().ok()
     }
 
+    /// Returns the address that the caller has connected to.
+    #[must_use]
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        self.tcp().local_addr().ok()
+    }
+
     /// Returns the detected protocol.
     #[must_use]
     pub fn protocol(&self) -> Protocol {

@@ -58,7 +58,7 @@ pub use founding::{IsNew, ask_founding};
 pub use foundings::Foundings;
 pub use generations::{FolderGeneration, Generations};
 pub use outbound::{Links, Peer};
-pub use receiver::{Receiver, sender_of_link};
+pub use receiver::{CallerCheck, Receiver, sender_of_link};
 pub use stats::{LinkStats, LinkTotals};
 pub use subjects::{PeerSubjects, SubjectSink};
 

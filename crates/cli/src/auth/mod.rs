@@ -59,8 +59,8 @@ impl AuthArgs {
                 ensure_root(&client, &password).await?;
                 if !connect.has_tls() {
                     note!(
-                        "warning: without TLS, passwords are sent in plain text and access to a \
-                         peer port gives all rights"
+                        "warning: without TLS, passwords are sent in plain text, and with \
+                         insecure_listen, access to a peer port gives all rights"
                     );
                 }
                 match observe {

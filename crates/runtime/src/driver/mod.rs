@@ -70,6 +70,7 @@ mod limits;
 mod metrics;
 mod node;
 mod node_context;
+mod peer_account;
 mod queues;
 mod subjects;
 mod threads;

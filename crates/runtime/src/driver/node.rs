@@ -279,8 +279,13 @@ fn serve_peers(
 ) -> tokio::task::JoinHandle<()> {
     let receiver = Receiver::new(ctx.links.clone()).with_node_token(ctx.node_token.clone());
     let receiver = receiver.with_routes(routes).telling(is_new(ctx));
-    // Without TLS, the port gives all rights to any process of this machine.
+    // Without TLS, the port gives all rights to whoever reaches it.
     let (stays_open, ctx) = (config.tls.is_some() || config.insecure_listen, Arc::downgrade(ctx));
+    // Also without users, because a token that is given out now stays valid once they are enabled.
+    let receiver = match stays_open {
+        true => receiver,
+        false => receiver.checking_callers(super::peer_account::is_trusted),
+    };
     let needs_no_peers = |catalog: &atoll_cluster::Catalog| {
         atoll_cluster::plan::members::needs_admission(catalog)
             && catalog.nodes().count() + catalog.balance().admitted().count() == 1

@@ -1,6 +1,7 @@
 //! The receiving side of the peer port.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,7 +62,11 @@ pub struct Receiver {
     node_token: Secret,
     routes: Routes,
     is_closed: Arc<dyn Fn() -> bool + Send + Sync>,
+    caller_check: Option<CallerCheck>,
 }
+
+/// Decides on a connection by its remote and its local address. It may block.
+pub type CallerCheck = fn(SocketAddr, SocketAddr) -> bool;
 
 impl Receiver {
     /// Creates the receiver for the node that owns `links`.
@@ -73,7 +78,14 @@ impl Receiver {
             node_token: Secret::default(),
             routes: Routes::default(),
             is_closed: Arc::new(|| false),
+            caller_check: None,
         }
+    }
+
+    /// Closes each connection that fails this check.
+    #[must_use]
+    pub fn checking_callers(self, check: CallerCheck) -> Self {
+        Self { caller_check: Some(check), ..self }
     }
 
     /// Refuses links and gives out no token while `is_closed` returns true.
@@ -128,12 +140,30 @@ impl Receiver {
                 }
             };
             match accepted {
-                Some(Ok(accepted)) if accepted.protocol() == Protocol::Link => {
-                    links.spawn(self.clone().serve_link(accepted));
+                Some(Ok(accepted)) => {
+                    links.spawn(self.clone().serve_connection(accepted, calls.clone()));
                 }
-                Some(accepted) => drop(calls.send(accepted).await),
+                Some(failed) => drop(calls.send(failed).await),
                 None => return,
             }
+        }
+    }
+
+    /// Serves a link, or passes a connection with calls to the gRPC server.
+    async fn serve_connection(self, accepted: Accepted, calls: mpsc::Sender<io::Result<Accepted>>) {
+        if let Some(check) = self.caller_check {
+            let Some((remote, local)) = accepted.remote_address().zip(accepted.local_address())
+            else {
+                return;
+            };
+            if !tokio::task::spawn_blocking(move || check(remote, local)).await.unwrap_or(false) {
+                return;
+            }
+        }
+        if accepted.protocol() == Protocol::Link {
+            self.serve_link(accepted).await;
+        } else {
+            drop(calls.send(Ok(accepted)).await);
         }
     }
 

@@ -231,3 +231,25 @@ async fn message_is_erased_although_the_node_that_was_asked_is_killed() {
     assert_eq!(files_with(&data, secret), "");
     nodes.connect(1).await.must("STREAM.MSG.GET.S", json!({ "seq": 2 })).await;
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_ports_without_tls_refuse_other_accounts() {
+    use std::os::unix::process::CommandExt as _;
+
+    const NOBODY: u32 = 65534;
+    if !rustix::process::geteuid().is_root() {
+        return crate::harness::not_checked("only root can start a process of another account");
+    }
+    let mut cluster = Cluster::start(3, &[]).await;
+    let peers = Vec::from_iter(cluster.all().map(|node| cluster.peer_address(node)));
+    // Any response shows that the port serves the caller's requests, such as that for its token.
+    let is_served = |address: &String, uid| {
+        let mut curl = std::process::Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "60", "--http2-prior-knowledge"]);
+        curl.arg(format!("http://{address}/")).current_dir("/").uid(uid);
+        curl.output().expect("curl runs").status.success()
+    };
+    assert!(peers.iter().all(|it| is_served(it, 0) && !is_served(it, NOBODY)));
+    assert!(cluster.node(1).said().contains("a process of another account was refused"));
+}
