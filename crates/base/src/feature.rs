@@ -412,6 +412,8 @@ features! {
         /// The default limit of a stream's bytes removes no message that a consumer lacks, and the
         /// start of a work stream's first consumer removes no job.
         UnreadMessagesKept = "streams that keep unread messages",
+        /// A report of progress and a delayed nak count as a pull consumer's last delivery.
+        ProgressAsActivity = "progress as a consumer's activity",
     }
 }
 

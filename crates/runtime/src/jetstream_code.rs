@@ -96,4 +96,5 @@ codes! {
     ConsumerExists = 400, 10148;
     ConsumerDoesNotExist = 400, 10149;
     InactiveAboveLimit = 400, 10153;
+    Pedantic = 400, 10157;
 }

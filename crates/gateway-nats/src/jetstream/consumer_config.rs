@@ -9,7 +9,7 @@ use atoll_runtime::jetstream_code::JsCode;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::error::{ApiError, ApiResult, first_broken};
+use super::error::{ApiError, ApiResult, first_adjusted, first_broken};
 use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis, parse_time};
 use super::stream_config::ConsumerLimits;
 
@@ -202,6 +202,27 @@ impl ConsumerConfig {
             self.inactive_threshold = INACTIVE_THRESHOLD;
         }
         Ok(())
+    }
+
+    /// Refuses a request that [`Self::normalize`] would change beyond the usual defaults.
+    pub(super) fn check_unadjusted(&self, limits: &ConsumerLimits) -> ApiResult<()> {
+        let has_default_wait = self.ack_wait == 0 && self.ack_policy != AckPolicy::None;
+        let ack_wait = if has_default_wait { ACK_WAIT } else { self.ack_wait };
+        first_adjusted(&[
+            (self.max_deliver < -1, "max_deliver must be set to -1"),
+            (
+                self.backoff.first().is_some_and(|first| *first != ack_wait),
+                "the first backoff must equal ack_wait",
+            ),
+            (
+                self.max_ack_pending == 0 && limits.max_ack_pending > 0,
+                "max_ack_pending must be set, since the stream has a limit for it",
+            ),
+            (
+                self.inactive_threshold == 0 && limits.inactive_threshold > 0,
+                "inactive_threshold must be set, since the stream has a limit for it",
+            ),
+        ])
     }
 
     /// Checks it against the limits of its stream.

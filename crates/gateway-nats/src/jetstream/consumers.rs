@@ -66,7 +66,7 @@ pub(super) async fn create(
     subject: CreateSubject<'_>,
 ) -> ApiResult<(Consumer, ConsumerConfig, serde_json::Value)> {
     let CreateRequest { stream_name, mut config, action, mut unknown } = call.request()?;
-    unknown.ignore_pedantic();
+    let is_pedantic = unknown.take_pedantic();
     unknown.refuse().map_err(ApiError::bad_request)?;
     if stream_name != name_of(&stream) {
         return Err(ApiError::other_stream());
@@ -76,6 +76,9 @@ pub(super) async fn create(
     let retention = of_stream.retention;
     set_name(&mut config, &subject)?;
     let paused_until = pause::parse_end(config.pause_until.take().as_deref())?;
+    if is_pedantic {
+        config.check_unadjusted(&of_stream.consumer_limits)?;
+    }
     config.normalize(call.replicas(&stream), &of_stream.consumer_limits)?;
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;

@@ -65,6 +65,14 @@ pub(super) fn first_broken(rules: &[(bool, JsCode, &str)]) -> ApiResult<()> {
     }
 }
 
+/// As [`first_broken`], for the options that a `pedantic` request does not want to have adjusted.
+pub(super) fn first_adjusted(rules: &[(bool, &str)]) -> ApiResult<()> {
+    match rules.iter().find(|(is_adjusted, _)| *is_adjusted) {
+        Some((_, text)) => Err(ApiError::new(JsCode::Pedantic, format!("pedantic mode: {text}"))),
+        None => Ok(()),
+    }
+}
+
 /// Whether the caller lacks rights, as opposed to a check that could not be made.
 pub(super) fn is_denial(failure: &Failure) -> bool {
     matches!(failure.code, Code::PermissionDenied | Code::Unauthenticated)

@@ -30,10 +30,10 @@ pub(super) struct Stored<T> {
 }
 
 impl Unknown {
-    /// Removes the field with which a request asks for a refusal instead of adjusted options. The
-    /// response shows the options that apply.
-    pub(super) fn ignore_pedantic(&mut self) {
-        self.0.remove("pedantic");
+    /// Removes the field with which a request asks for a refusal instead of adjusted options, and
+    /// returns whether it does.
+    pub(super) fn take_pedantic(&mut self) -> bool {
+        self.0.remove("pedantic").is_some_and(|it| it == true)
     }
 
     /// Removes the fields, or says which of them asks for something.

@@ -9,7 +9,7 @@ use atoll_cluster::subjects::Pattern;
 use atoll_runtime::jetstream_code::JsCode;
 use serde::{Deserialize, Serialize};
 
-use super::error::{ApiError, ApiResult, first_broken};
+use super::error::{ApiError, ApiResult, first_adjusted, first_broken};
 use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis};
 
 const DUPLICATE_WINDOW: u64 = 120_000 * NANOS_PER_MS;
@@ -155,7 +155,9 @@ impl StreamConfig {
         if self.name != name {
             return Err(ApiError::other_stream());
         }
-        self.unknown.ignore_pedantic();
+        if self.unknown.take_pedantic() {
+            self.check_unadjusted()?;
+        }
         self.unknown.refuse().map_err(ApiError::invalid_stream)?;
         self.consumer_limits.unknown.refuse().map_err(ApiError::invalid_stream)?;
         self.set_defaults();
@@ -208,6 +210,24 @@ impl StreamConfig {
         let mut used = used.into_iter().filter(|(is_used, _)| *is_used);
         used.try_for_each(|(_, feature)| format.require_feature(feature))
             .map_err(|failure| ApiError::invalid_stream(failure.message))
+    }
+
+    /// Refuses a request that [`Self::set_defaults`] would change beyond the usual defaults.
+    fn check_unadjusted(&self) -> ApiResult<()> {
+        let limits = [
+            self.max_consumers,
+            self.max_msgs,
+            self.max_bytes,
+            self.max_msgs_per_subject,
+            self.max_msg_size,
+        ];
+        first_adjusted(&[
+            (limits.iter().any(|it| *it < -1), "a limit that is not used must be set to -1"),
+            (
+                self.duplicate_window == 0 && (1..DUPLICATE_WINDOW).contains(&self.max_age),
+                "duplicate_window must be set, since its default is above max_age",
+            ),
+        ])
     }
 
     fn set_defaults(&mut self) {

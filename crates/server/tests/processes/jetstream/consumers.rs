@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::client::{assert_error, bodies};
-use super::{LONG, Nodes};
-use crate::harness::within;
+use super::client::{Nats, assert_error, bodies};
+use super::{LONG, Nodes, Peer};
+use crate::harness::{eventually, within};
 
 const MS: u64 = 1_000_000;
 
@@ -281,5 +281,57 @@ async fn late_ack_removes_no_other_job_with_the_same_sequence() {
     for (delivery, left) in deliveries.iter().zip([1, 0]) {
         nats.ack(delivery, "+ACK").await;
         assert_eq!(nats.must("STREAM.INFO.Q", Value::Null).await["state"]["messages"], left);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_job_keeps_its_consumer_active() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    nats.store("S.a", "", "x").await;
+    nats.add_consumer("S.c", json!({})).await;
+    let job = nats.pull("S.c", json!({})).await.remove(0);
+    for kind in ["+WPI", r#"-NAK {"delay": 3600000000000}"#] {
+        let before = nats.must("CONSUMER.INFO.S.c", json!(null)).await["delivered"].take();
+        eventually("last_active moves", LONG, async || {
+            nats.ack(&job, kind).await;
+            let now = nats.must("CONSUMER.INFO.S.c", json!(null)).await["delivered"].take();
+            if now["last_active"] == before["last_active"] { Err(now.to_string()) } else { Ok(()) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pedantic_requests_are_refused_as_by_nats_server() {
+    let (nodes, peer) = (Nodes::start(1).await, Peer::start_current().await);
+    let mut servers = vec![nodes.connect(1).await];
+    if let Some(peer) = &peer {
+        servers.push(Nats::connect(&peer.address, "").await);
+    }
+    for mut nats in servers {
+        for mut config in [json!({ "max_msgs": -2 }), json!({ "max_age": 1000 * MS })] {
+            config["pedantic"] = true.into();
+            assert_error(&nats.try_add_stream("S", config).await, 10157, "pedantic");
+        }
+        let limits = json!({ "inactive_threshold": 5000 * MS, "max_ack_pending": 9 });
+        nats.add_stream("S", json!({ "consumer_limits": limits })).await;
+        let mut create = async |name: &str, value| {
+            let mut config = limits.clone();
+            (config["durable_name"], config["ack_policy"]) = ("c".into(), "explicit".into());
+            config[name] = value;
+            let request = json!({ "stream_name": "S", "config": config, "pedantic": true });
+            nats.call("CONSUMER.CREATE.S.c", request).await
+        };
+        for (name, value) in [
+            ("inactive_threshold", json!(0)),
+            ("max_ack_pending", json!(0)),
+            ("max_deliver", json!(-2)),
+            ("backoff", json!([MS])),
+        ] {
+            assert_error(&create(name, value).await, 10157, "pedantic");
+        }
+        assert_eq!(create("backoff", json!([30_000 * MS])).await["error"], json!(null));
     }
 }

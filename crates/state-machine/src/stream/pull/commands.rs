@@ -571,6 +571,12 @@ impl StreamState {
                 Verdict::Progress => pull.due_after(deliveries, step.clock),
             };
             self.consumer_mut(names)?.replace(offset, Open::sent(due, sequence, deliveries));
+            // As in nats-server, so that its tools don't take a long job for a stuck consumer.
+            if step.counters.rules.has(Feature::ProgressAsActivity)
+                && verdict != (Verdict::Nak { delay_ms: 0 })
+            {
+                self.pull_mut(names)?.activity.delivered_at = Some(step.clock);
+            }
         }
         Ok(())
     }
