@@ -60,6 +60,10 @@ pub trait ObjectStore: Debug + Send + Sync {
     /// Starts to write an object.
     fn upload(&self, url: &str) -> io::Result<Box<dyn Upload>>;
 
+    /// As [`Self::upload`], but the store refuses to finish it if another writer has changed the
+    /// object since this call.
+    fn upload_unless_changed(&self, url: &str) -> io::Result<Box<dyn Upload>>;
+
     /// Writes a small object unless one of that name exists.
     fn put_if_absent(&self, url: &str, content: &[u8]) -> io::Result<()>;
 

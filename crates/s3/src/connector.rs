@@ -5,16 +5,22 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use http::header::{HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
-use object_store::{ClientConfigKey, ClientOptions};
+use object_store::{ClientConfigKey, ClientOptions, PutMode};
 
 /// The largest request that has a read timeout. That timeout includes the time to send the request.
 const SMALL_REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Tries after which a server that has never answered is given up: its address is probably wrong.
 const FIRST_CONTACT_TRIES: u32 = 10;
+
+tokio::task_local! {
+    /// The condition for the completion of an upload in parts, which the library has no option for.
+    pub(super) static COMPLETION_MODE: PutMode;
+}
 
 #[derive(Debug)]
 pub(super) struct Connector {
@@ -59,8 +65,12 @@ fn client(options: &ClientOptions) -> object_store::Result<HttpClient> {
 impl HttpService for Service {
     fn call<'s: 'f, 'f>(
         &'s self,
-        request: HttpRequest,
+        mut request: HttpRequest,
     ) -> BoxFuture<'f, Result<HttpResponse, HttpError>> {
+        // The same task may also renew its key, with a request to another service.
+        if request.uri().query().is_some_and(|it| it.starts_with("uploadId=")) {
+            request.headers_mut().extend(COMPLETION_MODE.try_with(condition).unwrap_or_default());
+        }
         // A POST completes an upload in parts, which may take minutes.
         let is_upload =
             request.method() == "POST" || request.body().content_length() > SMALL_REQUEST_BYTES_MAX;
@@ -70,6 +80,14 @@ impl HttpService for Service {
             self.has_answered.store(true, Relaxed);
             Ok(response)
         })
+    }
+}
+
+fn condition(mode: &PutMode) -> Option<(HeaderName, HeaderValue)> {
+    match mode {
+        PutMode::Overwrite => None,
+        PutMode::Create => Some((IF_NONE_MATCH, HeaderValue::from_static("*"))),
+        PutMode::Update(known) => Some((IF_MATCH, known.e_tag.as_ref()?.parse().ok()?)),
     }
 }
 

@@ -19,7 +19,8 @@ use http::Uri;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
 use object_store::path::Path;
 use object_store::{
-    ClientConfigKey, Error, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
+    ClientConfigKey, Error, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode,
+    RetryConfig, UpdateVersion,
 };
 
 use self::connector::Connector;
@@ -171,6 +172,10 @@ impl Bucket {
             // It covers the transfer of a whole part, also over a slow link.
             builder = builder.with_config(Setting::Client(ClientConfigKey::Timeout), "5m");
         }
+        if std::env::var_os("AWS_CONNECT_TIMEOUT").is_none() {
+            // It includes the lookup, which takes five seconds if the first name server is down.
+            builder = builder.with_config(Setting::Client(ClientConfigKey::ConnectTimeout), "10s");
+        }
         let store = builder.build().map_err(explained)?;
         Ok(Self { name: name.to_owned(), store, requests: Requests::start()? })
     }
@@ -233,7 +238,18 @@ impl ObjectStore for S3 {
 
     fn upload(&self, url: &str) -> io::Result<Box<dyn Upload>> {
         let (bucket, key) = self.locate(url)?;
-        Ok(Box::new(PartUpload::new(bucket, key)))
+        Ok(Box::new(PartUpload::new(bucket, key, PutMode::Overwrite)))
+    }
+
+    fn upload_unless_changed(&self, url: &str) -> io::Result<Box<dyn Upload>> {
+        let (bucket, key) = self.locate(url)?;
+        let asked = key.clone();
+        let mode = match bucket.call(|store| async move { store.head(&asked).await }) {
+            Ok(found) => PutMode::Update(UpdateVersion { e_tag: found.e_tag, version: None }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => PutMode::Create,
+            Err(error) => return Err(error),
+        };
+        Ok(Box::new(PartUpload::new(bucket, key, mode)))
     }
 
     fn put_if_absent(&self, url: &str, content: &[u8]) -> io::Result<()> {

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_fs::objects::Upload;
+use object_store::aws::AmazonS3;
 use object_store::path::Path;
-use object_store::{Error, MultipartUpload, ObjectStoreExt as _};
+use object_store::{Error, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode};
 
+use super::connector::COMPLETION_MODE;
 use super::requests::Pending;
 use super::{Bucket, explained};
 
@@ -22,6 +24,8 @@ const ABORT_TIME: Duration = Duration::from_secs(5);
 pub(super) struct PartUpload {
     bucket: Arc<Bucket>,
     key: Path,
+    /// The condition under which the object is replaced.
+    mode: PutMode,
     buffer: Vec<u8>,
     /// Begins with the first full part.
     upload: Option<Box<dyn MultipartUpload>>,
@@ -30,8 +34,8 @@ pub(super) struct PartUpload {
 }
 
 impl PartUpload {
-    pub(super) fn new(bucket: Arc<Bucket>, key: Path) -> Self {
-        Self { bucket, key, buffer: Vec::new(), upload: None, in_flight: None, parts: 0 }
+    pub(super) fn new(bucket: Arc<Bucket>, key: Path, mode: PutMode) -> Self {
+        Self { bucket, key, mode, buffer: Vec::new(), upload: None, in_flight: None, parts: 0 }
     }
 
     fn part_bytes(&self) -> usize {
@@ -81,11 +85,14 @@ impl Upload for PartUpload {
             self.await_part()?;
         }
         let (key, content) = (self.key.clone(), std::mem::take(&mut self.buffer));
+        let mode = self.mode.clone();
         let Some(mut upload) = self.upload.take() else {
-            let put = self.bucket.call(|it| async move { it.put(&key, content.into()).await });
-            return put.map(drop);
+            let put =
+                async move |it: AmazonS3| it.put_opts(&key, content.into(), mode.into()).await;
+            return self.bucket.call(put).map(drop);
         };
-        let complete = async move { (upload.complete().await, upload) };
+        let complete =
+            async move { (COMPLETION_MODE.scope(mode, upload.complete()).await, upload) };
         let (completed, upload) = self.bucket.requests.spawn(complete).wait()?;
         self.upload = completed.is_err().then_some(upload);
         completed.map(drop).map_err(explained)

@@ -40,7 +40,9 @@ pub fn page_key(job: JobId, page: u32) -> Bytes {
     format!("input/{job}/{page}").into()
 }
 
-fn claim_key(job: JobId, task: Task, number: u32) -> Bytes {
+/// The key of a task's claim with this number.
+#[must_use]
+pub fn claim_key(job: JobId, task: Task, number: u32) -> Bytes {
     format!("job/{job}/claim/{task}/{number}").into()
 }
 

@@ -139,6 +139,29 @@ impl<'a> ObjectOutput<'a> {
         self.put(&part_name(part), &mut Cancellable { content, progress })
     }
 
+    /// As [`Self::upload`], for an attempt that may have been replaced by a later one. The part is
+    /// written only if it has not changed since `confirm` has found this attempt to be the newest.
+    /// So a request that is delayed for any time can't replace the part of a later attempt.
+    ///
+    /// # Errors
+    /// As [`Self::upload`], and that of `confirm`.
+    pub fn upload_if_newest(
+        &self,
+        part: usize,
+        content: impl Read,
+        progress: &Progress,
+        confirm: impl FnOnce() -> Result<(), JobError>,
+    ) -> Result<(), JobError> {
+        let url = join(self.folder, &part_name(part));
+        let failed = |error: io::Error| {
+            error.downcast().unwrap_or_else(JobError::io("write", Path::new(&url)))
+        };
+        let mut upload = self.store.upload_unless_changed(&url).map_err(failed)?;
+        confirm()?;
+        io::copy(&mut Cancellable { content, progress }, &mut upload).map_err(failed)?;
+        upload.finish().map_err(failed)
+    }
+
     /// Marks the output as complete; `success` is the content of [`SUCCESS`]. Idempotent.
     ///
     /// # Errors

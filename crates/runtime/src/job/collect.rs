@@ -37,6 +37,9 @@ use super::results::{TaskResult, result_path};
 
 /// Parts that one node loads or uploads at a time.
 const PARTS_PER_NODE: usize = 4;
+/// A conditional write is not repeated after a lost response. It also fails if the late request of an
+/// earlier attempt has come first. So a part begins again with a new condition.
+const UPLOAD_TRIES: usize = 3;
 /// Bytes per `load`: a shard serves no other request while it applies one.
 const LOAD_BYTES: u64 = 256 << 10;
 
@@ -59,17 +62,23 @@ pub(super) fn into_file(
     Ok(PartSummary { bytes: parts.iter().map(|part| part.location.bytes).sum(), lines: 0 })
 }
 
+/// `confirm` fails if the attempt has lost its claim.
 pub(super) fn into_objects(
     parts: &[TaskResult],
     output: ObjectOutput<'_>,
     progress: &Progress,
+    confirm: impl Fn() -> Result<(), JobError> + Sync,
 ) -> Result<(), JobError> {
     let next = AtomicUsize::new(0);
     let upload = || {
         loop {
             let number = next.fetch_add(1, Relaxed);
             let Some(part) = parts.get(number) else { return Ok(()) };
-            let uploaded = output.upload(number, part.reader(), progress);
+            let try_once = || output.upload_if_newest(number, part.reader(), progress, &confirm);
+            let uploaded = (1..UPLOAD_TRIES).fold(try_once(), |last, _| match last {
+                Err(JobError::Io { .. }) => try_once(),
+                ended => ended,
+            });
             uploaded.inspect_err(|_| next.store(parts.len(), Relaxed))?;
         }
     };

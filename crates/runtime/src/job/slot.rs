@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use atoll_client::Client;
-use atoll_cluster::job::{ClaimRecord, DoneRecord, JobState, ResultLocation, Task};
+use atoll_cluster::job::plan::claim_key;
+use atoll_cluster::job::{ClaimRecord, DoneRecord, JobState, KEYSPACE, ResultLocation, Task};
 use atoll_job::{
     Attempt, JobError, MapResult, PartSummary, Progress, ShardRange, Staging, TaskId, success,
 };
@@ -135,7 +136,8 @@ impl Slot {
                 let failed = self.runtime.block_on(jobs.failed_writers());
                 output.with_failed_jobs(&failed).reserve(&jobs.writer_name(self.job.id))?;
                 output.remove_parts_from(self.inputs.len())?;
-                collect::into_objects(&self.open_inputs(), output, &self.progress)?;
+                let confirm = || self.confirm_claim();
+                collect::into_objects(&self.open_inputs(), output, &self.progress, confirm)?;
                 PartSummary::default()
             }
             Task::Collect => {
@@ -157,6 +159,19 @@ impl Slot {
             Task::Publish => self.publish().map(|()| PartSummary::default())?,
         };
         Ok((part, Vec::new()))
+    }
+
+    /// Asks the cluster whether this attempt still has the claim of a task without second attempts.
+    fn confirm_claim(&self) -> Result<(), JobError> {
+        let (jobs, key) = (self.client.keyspace(KEYSPACE), claim_key(self.job.id, self.task, 0));
+        let found = self.runtime.block_on(jobs.get(key));
+        // If the cluster is unreachable, the lease of the claim has ended meanwhile.
+        self.progress.check()?;
+        match found {
+            Ok(Some(found)) if found.value == self.claim.encode() => Ok(()),
+            Ok(_) => Err(JobError::Cancelled),
+            Err(failure) => Err(JobError::Function(format!("the claim of the task: {failure}"))),
+        }
     }
 
     fn map(&self, number: u32, file: &Path) -> Result<(PartSummary, Vec<(Bytes, u64)>), JobError> {

@@ -28,6 +28,10 @@ impl ObjectStore for Memory {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    fn upload_unless_changed(&self, url: &str) -> io::Result<Box<dyn Upload>> {
+        self.upload(url)
+    }
+
     fn put_if_absent(&self, url: &str, content: &[u8]) -> io::Result<()> {
         self.0.lock().unwrap().entry(url.to_owned()).or_insert_with(|| content.to_vec());
         Ok(())
