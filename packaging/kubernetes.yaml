@@ -6,9 +6,9 @@ metadata: {name: atoll, namespace: atoll}
 data:
   atoll.toml: |
     data = "/var/lib/atoll/data"
-    listen = "0.0.0.0:7400"
-    peer_listen = "0.0.0.0:7401"
-    http_listen = "0.0.0.0:7402"
+    listen = "[::]:7400"
+    peer_listen = "[::]:7401"
+    http_listen = "[::]:7402"
     log_format = "json"
     # The defaults follow the host's cores. These fit the pod's resources.
     lanes = 2

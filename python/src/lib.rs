@@ -19,7 +19,8 @@ mod runner;
 mod streams;
 mod transaction;
 
-#[pyo3::pymodule]
+// The handling of forks relies on the GIL, and no test runs without it.
+#[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]
     use crate::{

@@ -59,6 +59,8 @@ bugs! {
     WatchResumesLate,
     /// A replica that no longer hears a leader keeps its watches, which fall silent.
     WatchStaysCutOff,
+    /// A joining data folder takes a revision that it has only read, so two can have the same one.
+    JoinOnlyReads,
     /// A leader refuses a commit that meets a reservation, although an earlier copy may be applied.
     CommitRefusedUnlogged,
     /// Leases start with a quarter of their TTL, also under a new leader (known failure T29).

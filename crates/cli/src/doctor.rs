@@ -98,13 +98,17 @@ impl DoctorArgs {
 }
 
 async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
-    let (checked, usable) =
-        tokio::join!(atoll_client::health::check(client), client.usable_names());
-    let (_, mut findings) = checked?;
+    let check = async || {
+        let (status, mut findings) = atoll_client::health::check(client).await?;
+        atoll_client::health::check_addresses(client, &status, &mut findings).await;
+        Ok::<_, Problem>(findings)
+    };
+    let (checked, usable) = tokio::join!(check(), client.usable_names());
+    let mut findings = checked?;
     let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
     if findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
         tokio::time::sleep(RECHECK_AFTER).await;
-        findings = atoll_client::health::check(client).await?.1;
+        findings = check().await?;
     }
     // An outage decides the exit code, which must be the same for a user that only monitors.
     findings.retain(|it| it.level == Level::Bad || usable.shows(it.keyspace.as_deref()));

@@ -14,6 +14,8 @@ use atoll_cluster::catalog::region::Region;
 use atoll_cluster::routing::Location;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_transport::Tls;
+use atoll_transport::resolve::resolve;
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -127,6 +129,27 @@ impl Client {
     #[must_use]
     pub fn connector(&self) -> &dyn Connector {
         &*self.inner().links
+    }
+
+    /// The addresses with which this client was started.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.inner().map.load().seeds.iter().map(|seed| seed.address.clone()).collect()
+    }
+
+    /// The connector over the network, unless the program has given one of its own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remote_links(&self) -> Option<&RemoteLinks> {
+        self.inner().links.network.as_ref()
+    }
+
+    /// The credentials for calls that only the node with this client address may serve.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credentials_at(&self, address: &str) -> Credentials {
+        self.connector().credentials().for_node(self.inner().network.node_at(address))
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {
@@ -413,7 +436,11 @@ impl Client {
 
     /// Resolves to the connection error once `max` has passed and no node is reachable.
     async fn await_unreachable(&self, max: Duration) -> Failure {
-        tokio::time::sleep(max).await;
+        let (began, seeds) = (Instant::now(), self.inner().map.load().seeds.clone());
+        join_all(seeds.iter().map(|seed| resolve(&seed.address))).await;
+        // A slow resolver says nothing about the nodes. The attempts that have waited for it
+        // have failed, and the pause before the next one has grown meanwhile.
+        tokio::time::sleep(max + began.elapsed()).await;
         let mut outcome = self.inner().outcome.clone();
         let silent = outcome.wait_for(|o| o.failure.as_ref().is_some_and(is_unreachable)).await;
         match silent.map(|outcome| outcome.failure.clone()) {

@@ -91,7 +91,7 @@ async fn call<M: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
     send: impl Fn(Stub, Request<M>) -> F,
 ) -> Result<R, Failure> {
     let call = async {
-        let (connector, credentials) = (client.connector(), client.connector().credentials());
+        let (connector, credentials) = (client.connector(), client.credentials_at(address));
         let channel = connector.channel(address).await?;
         let stub = Stub::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         credentials.call(&channel, |token| send(stub.clone(), token.request(message.clone()))).await

@@ -159,7 +159,10 @@ impl RequestBody {
             Self::Lease { id, keys: Include::Yes } => {
                 It::free("ShowLease", RequestRight::ShowLease(*id))
             }
-            Self::Lease { keys: Include::No, .. } => It::free("ShowLease", RequestRight::Member),
+            Self::Lease { keys: Include::No, .. } => It {
+                partition_right: PartitionRight::ReadWrite,
+                ..It::free("ShowLease", RequestRight::Member)
+            },
             Self::LeaseOwners { name } => {
                 It { keys: RequestKeys::Key(name), ..It::internal(RequestRight::Keys) }
             }

@@ -537,6 +537,8 @@ pub struct NodeHealth {
     pub damaged_values: u32,
     /// Describes a damaged table that no other node can repair.
     pub damaged_table: Option<String>,
+    /// The nodes that were added to its setting `bootstrap`, and are not in its cluster.
+    pub only_in_bootstrap: Vec<NodeId>,
 }
 
 /// Identifies the members that a group has committed.

@@ -9,6 +9,10 @@
 //! A slow transaction asks for a longer time instead of renewing its reservation, because its client
 //! may be unable to send anything while it computes.
 //!
+//! A user who may only read a key must not keep its writers out. So such keys are reserved apart from
+//! the others, and a leader honors them for at most [`RESERVED_FOR`] in a row, however many
+//! transactions ask. Then comes the [`WRITERS_TURN`].
+//!
 //! Reservations are not replicated, and they decide only who goes first. Intents and conditions
 //! keep transactions serializable with or without them.
 
@@ -27,6 +31,9 @@ use crate::knobs;
 pub const RESERVED_FOR: Duration = Duration::from_secs(1);
 /// The longest time that the reservation of a client that has died keeps others waiting.
 pub const RESERVED_FOR_MAX: Duration = Duration::from_secs(60);
+/// How long no keys are reserved for users who may only read them. It outlasts the recovery of an
+/// attempt that such a user has prepared at the last moment, and abandoned.
+pub const WRITERS_TURN: Duration = Duration::from_secs(3);
 
 /// Identifies a transaction across its attempts. The smaller one goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -55,8 +62,32 @@ pub struct Reservation {
     pub attempt: Option<TxnId>,
     /// The keys; none to release them.
     pub keys: ReservedKeys,
+    /// Further keys, which the transaction's user may not write.
+    pub read_only: ReservedKeys,
     /// How long it lasts, within [`RESERVED_FOR`] and [`RESERVED_FOR_MAX`].
     pub duration: Duration,
+}
+
+impl Reservation {
+    /// All ranges, whether or not the user may write them.
+    pub fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.keys.0.iter().chain(&self.read_only.0)
+    }
+
+    /// Leaves in `keys` only what lies within the `writable` ranges, and adds the rest to `read_only`.
+    pub fn set_apart(&mut self, writable: &[KeyRange]) {
+        let (mut keys, mut read_only) = (Vec::new(), std::mem::take(&mut self.read_only.0));
+        for range in std::mem::take(&mut self.keys.0) {
+            let parts = Vec::from_iter(writable.iter().filter_map(|it| it.intersection(&range)));
+            // It does no harm that the writable parts of a range are in both.
+            read_only.extend((!parts.contains(&range)).then_some(range));
+            keys.extend(parts);
+        }
+        // Beyond the limit, `ReservedKeys::new` would also cover the keys between the ranges.
+        keys.truncate(knobs::reserved_ranges_max());
+        read_only.truncate(knobs::reserved_ranges_max());
+        (self.keys, self.read_only) = (ReservedKeys::new(keys), ReservedKeys::new(read_only));
+    }
 }
 
 /// Ranges that ascend and do not touch.

@@ -15,6 +15,7 @@ use atoll_gateway::FromJson;
 use atoll_gateway::etcd::translate::{key_value, range_end, revision};
 use atoll_runtime::shares::{Recipient, ResponseMemory};
 use atoll_storage::Direction;
+use atoll_transport::memory::scaled;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -27,7 +28,7 @@ use super::page_counts::RangeCount;
 use super::turns::Turns;
 
 /// Size limit of a response. A page in key order ends there, other ranges are refused.
-const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Each range of several pages holds up to that size, so only a few are read at a time.
 static LARGE_READS: Turns = Turns::new(2);
 /// One range at a time grows beyond `HUGE_BYTES_MIN`. Two could each take what the other needs.
@@ -97,8 +98,8 @@ struct Growth {
 impl Growth {
     /// Waits a while until the node has memory for a response of this size.
     async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
-        if bytes as u64 > RESPONSE_BYTES_MAX {
-            return Err(Refusal::RangeTooLarge { limit: RESPONSE_BYTES_MAX }.into());
+        if bytes > scaled(RESPONSE_BYTES_MAX) {
+            return Err(Refusal::RangeTooLarge { limit: scaled(RESPONSE_BYTES_MAX) as u64 }.into());
         }
         if bytes <= HUGE_BYTES_MIN {
             return Ok(());
@@ -106,7 +107,11 @@ impl Growth {
         if self.turn.is_none() {
             self.turn = HUGE_READ.acquire().await.ok();
         }
-        let limit = if self.json.is_some() { JSON_TOTAL_BYTES_MAX } else { TOTAL_BYTES_MAX };
+        let limit = if self.json.is_some() {
+            scaled(JSON_TOTAL_BYTES_MAX)
+        } else {
+            scaled(TOTAL_BYTES_MAX)
+        };
         while let Err(failure) = ResponseMemory::check_growth(bytes, limit) {
             let now = Instant::now();
             if now >= *self.deadline.get_or_insert(now + MEMORY_WAIT) {

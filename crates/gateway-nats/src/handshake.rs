@@ -8,6 +8,7 @@ use atoll_base::{Code, Failure, Feature};
 use atoll_cluster::auth::{AuthMode, Secret};
 use atoll_cluster::subjects::MESSAGE_BYTES_MAX;
 use atoll_gateway::access::{Access, Login, Remote, Stage};
+use atoll_transport::canonical;
 use atoll_transport::{SharedStream, Tls};
 use axum::http::HeaderMap;
 use serde::Deserialize;
@@ -43,7 +44,8 @@ impl Handshake {
     ) -> io::Result<(SharedStream, Login, Info)> {
         // Without it, small messages wait for the acknowledgement of earlier ones.
         stream.set_nodelay(true)?;
-        let (local, remote) = (stream.local_addr()?, stream.peer_addr().ok());
+        let (local, remote) =
+            (canonical(stream.local_addr()?), stream.peer_addr().ok().map(canonical));
         let ctx = &self.access.ctx;
         let mut info = serde_json::json!({
             "server_id": format!("ATOLL-{:016x}-{}", ctx.cluster, ctx.node),

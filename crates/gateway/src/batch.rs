@@ -95,7 +95,8 @@ pub(super) fn admit(service: &Service, head: &http::request::Parts) -> Option<Ad
         batched.count(Reason::Encoding);
         return None;
     }
-    let is_own_client = service.remote.access.ctx.check_client(&head.headers).is_ok();
+    let ctx = &service.remote.access.ctx;
+    let is_own_client = ctx.check_client(&head.headers).and(ctx.check_node(&head.headers)).is_ok();
     let Some(has_users) = service.remote.admits_at_once(&head.headers).filter(|_| is_own_client)
     else {
         batched.count(Reason::Caller);
@@ -113,7 +114,8 @@ pub(super) fn serve(
     admitted: Admitted,
 ) -> impl Future<Output = usize> + Send {
     let IncomingCall { head, body, respond } = call;
-    let (account, body_budget) = CallAccount::begin(&service.remote, &service.handled, &head);
+    let (account, body_budget) =
+        CallAccount::begin(&service.remote, &service.handled, &head, RequestBudget::CALL_BYTES);
     let mut body = ReadAhead::new(body_budget.count(body));
     let flight_guard = service.flight.begin();
     let served = async move {

@@ -1,4 +1,4 @@
-//! Counts request bodies against the node's budget before they are read.
+//! Counts calls and their messages against the node's budget, before the messages are read.
 //!
 //! A gRPC message that does not fit ends its call. Waiting would bound nothing: each connection
 //! buffers a whole HTTP/2 window whether its calls read or not.
@@ -41,6 +41,8 @@ pub(super) struct BudgetedBody<B> {
     body: B,
     budget: CallerBudget,
     call: Weak<OnceLock<Reservation>>,
+    /// What the call itself needs of the budget. It counts together with the first message.
+    call_bytes: usize,
     keyspace: Option<KeyspaceName>,
     /// The reservation for the first message and the start of that, until its keyspace is known.
     unassigned: Option<(Reservation, Vec<u8>)>,
@@ -68,6 +70,7 @@ impl<B> BudgetedBody<B> {
             body,
             budget,
             call,
+            call_bytes: 0,
             keyspace,
             unassigned: None,
             message_bytes: 0,
@@ -77,6 +80,11 @@ impl<B> BudgetedBody<B> {
             missing: 0,
             deadline: None,
         }
+    }
+
+    /// Also counts what the call itself needs.
+    pub(super) fn with_call_bytes(self, call_bytes: usize) -> Self {
+        Self { call_bytes, ..self }
     }
 
     fn on_data(&mut self, mut data: &[u8]) -> Result<(), Failure> {
@@ -96,6 +104,7 @@ impl<B> BudgetedBody<B> {
             self.missing = u32::from_be_bytes(length) as usize;
             self.message_bytes = self.budget.node.bytes_of_message(self.missing);
             if self.call.strong_count() > 0 {
+                self.message_bytes += self.call_bytes;
                 self.unassigned =
                     Some((self.budget.reserve(Pool::Calls, self.message_bytes)?, Vec::new()));
             } else if self.missing > data.len() {
@@ -142,6 +151,12 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for BudgetedBody
             ready!(self.deadline.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx));
             let text = format!("a message was still incomplete after {limit:?}");
             return Poll::Ready(Some(Err(Status::deadline_exceeded(text).into())));
+        }
+        let lacks_message = self.missing == 0 && self.call.strong_count() > 0;
+        if next.is_pending() && lacks_message && self.arriving.is_none() && self.call_bytes > 0 {
+            // Otherwise a call that sends only its headers would cost nothing.
+            let reserved = self.budget.reserve(Pool::Calls, self.call_bytes);
+            self.arriving = Some(reserved.map_err(|failure| to_status(&failure))?);
         }
         let frame = ready!(next).transpose().map_err(Into::into)?;
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {

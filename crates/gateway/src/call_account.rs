@@ -24,14 +24,17 @@ pub(super) struct CallAccount {
 pub(super) struct BodyBudget {
     pub(super) caller: CallerBudget,
     reservation: CallReservation,
+    call_bytes: usize,
     keyspace: Option<KeyspaceName>,
 }
 
 impl CallAccount {
+    /// `call_bytes` is what the call counts beside its message.
     pub(super) fn begin(
         remote: &Remote,
         handled: &HandledCalls,
         head: &http::request::Parts,
+        call_bytes: usize,
     ) -> (Self, BodyBudget) {
         let requester = remote.requester(&head.headers);
         let record = recorded::begin(requester.clone(), head);
@@ -44,6 +47,7 @@ impl CallAccount {
         let budget = BodyBudget {
             caller: CallerBudget { node, holder: requester.holder },
             reservation: account.reservation.clone(),
+            call_bytes,
             keyspace: KeyspaceName::of(head, &remote.access),
         };
         (account, budget)
@@ -75,5 +79,6 @@ impl BodyBudget {
     /// Counts the messages of `body` as they arrive.
     pub(super) fn count<B>(self, body: B) -> BudgetedBody<B> {
         BudgetedBody::new(body, self.caller, &self.reservation, self.keyspace)
+            .with_call_bytes(self.call_bytes)
     }
 }

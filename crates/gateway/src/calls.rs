@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, Retry};
-use atoll_runtime::shares::{Holder, Pool, Reservation};
+use atoll_runtime::shares::{Held, Holder, Pool, Reservation};
 use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::status::{encode_failure, failure_message, from_status, to_status};
 use atoll_transport::stub::v1::calls_server;
@@ -268,7 +268,8 @@ impl Caller {
         message: Bytes,
         deadline: Option<Instant>,
     ) -> Result<Bytes, Status> {
-        let _permit = self.permits_for(&method)?.try_acquire().map_err(|_| {
+        let (permits, _open_call) = self.permits_for(&method)?;
+        let _permit = permits.try_acquire().map_err(|_| {
             let limit = CONNECTION_CALLS_MAX;
             let text = format!("call refused: too many run on this connection, limit {limit}");
             refusal(Code::Overloaded, text)
@@ -292,11 +293,14 @@ impl Caller {
     }
 
     /// Refuses a method that streams, or whose work would delay the other calls of the stream.
-    fn permits_for(&self, path: &str) -> Result<&Semaphore, Status> {
+    fn permits_for(&self, path: &str) -> Result<(&Semaphore, Option<Held>), Status> {
         let permits = &self.service.call_permits;
         match describe(path).filter(|_| is_own_api(path)).map(|it| (it.rule, it.length)) {
-            Some((Rule::Unary(_), Length::Short)) => Ok(&permits.short),
-            Some((Rule::Unary(_), Length::Waits)) => Ok(&permits.waiting),
+            Some((Rule::Unary(_), Length::Short)) => Ok((&permits.short, None)),
+            Some((rule @ Rule::Unary(_), Length::Waits)) => {
+                let held = self.service.count_open_call(rule, &self.headers);
+                Ok((&permits.waiting, Some(held.map_err(|failure| to_status(&failure))?)))
+            }
             _ => {
                 let text = format!("call refused: {path:.100} is no method that Calls.Open serves");
                 Err(refusal(Code::Unsupported, text))

@@ -3,6 +3,8 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use atoll_base::Failure;
+use atoll_runtime::shares::{Held, RequestBudget};
 use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::limits::{ANY_CLUSTER, CLUSTER};
 use atoll_transport::response_chunks::ResponseSlot;
@@ -26,7 +28,7 @@ use super::etcd::refusal::decode_error;
 use super::gzip;
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
-use super::method::is_own_api;
+use super::method::{Method, Rule, describe, is_own_api};
 use super::response::{ChunkedBody, OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, spawn_call};
@@ -93,6 +95,23 @@ impl Service {
         }
     }
 
+    /// Counts a stream, or a call that waits for another client.
+    pub(super) fn count_open_call(
+        &self,
+        rule: Rule,
+        headers: &http::HeaderMap,
+    ) -> Result<Held, Failure> {
+        let bytes = match rule {
+            Rule::Unary(_) => RequestBudget::CALL_BYTES,
+            _ => RequestBudget::STREAM_BYTES,
+        };
+        self.remote
+            .access
+            .ctx
+            .request_budget
+            .open_call(self.remote.requester(headers).holder, bytes)
+    }
+
     /// Refuses a call in the form that its client expects.
     pub(super) fn refuse(&self, call: IncomingCall, status: Status) {
         let response = match Dialect::of(call.head.uri.path()) {
@@ -129,7 +148,10 @@ impl Service {
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let (mut head, body) = request.into_parts();
-        let (account, budget) = CallAccount::begin(&self.remote, &self.handled, &head);
+        // A call that stays open was counted where it arrived, or has a connection of HTTP/1 for itself.
+        let stays_open = describe(head.uri.path()).is_some_and(Method::stays_open);
+        let call_bytes = if stays_open { 0 } else { RequestBudget::CALL_BYTES };
+        let (account, budget) = CallAccount::begin(&self.remote, &self.handled, &head, call_bytes);
         let body = if gzip::take_header(&mut head.headers) {
             let bytes_max = access::grpc::message_bytes_max(&self.remote.access, head.uri.path());
             let plain = gzip::decompress(Body::new(body), budget.caller.clone(), bytes_max);
@@ -148,6 +170,9 @@ impl Service {
             let mut refusal = to_status(&failure).into_http();
             refusal.headers_mut().insert(CLUSTER, http::HeaderValue::from_static("other"));
             return Box::pin(std::future::ready(refusal));
+        }
+        if let Err(failure) = ctx.check_node(request.headers()) {
+            return Box::pin(std::future::ready(to_status(&failure).into_http()));
         }
         let asks_for_id = request.headers().get(CLUSTER).is_some_and(|it| it == ANY_CLUSTER);
         let asked = asks_for_id.then(|| ctx.clone());

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_transport::status::to_status;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::json;
-use super::method::{Method, describe};
+use super::method::describe;
 use super::service::Service;
 use super::stream::IncomingCall;
 
@@ -27,18 +27,30 @@ impl WaitingCalls {
         Self { permits: Arc::new(Semaphore::new(limit)), limit }
     }
 
-    /// Starts a call, or refuses it if too many are waiting.
+    /// Starts a call, or refuses it if too many wait on the connection or are open on the node.
     pub(super) fn spawn(&self, service: &Service, call: IncomingCall) {
         let path = call.head.uri.path();
         let method = describe(json::grpc_path(path).unwrap_or(path));
-        if !method.is_some_and(Method::depends_on_others) {
+        let Some(method) = method.filter(|it| it.stays_open()) else {
             return service.spawn(call, ());
+        };
+        let permit = method.depends_on_others().then(|| self.take_permit());
+        let count =
+            |permit| Ok((permit, service.count_open_call(method.rule, &call.head.headers)?));
+        match permit.transpose().and_then(count) {
+            Ok(held) => service.spawn(call, held),
+            Err(failure) => {
+                service.handled.count(call.head.uri.path(), tonic::Code::ResourceExhausted);
+                service.refuse(call, to_status(&failure));
+            }
         }
-        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
-            return service.spawn(call, permit);
-        }
-        let text = format!("call refused: too many wait on this connection, limit {}", self.limit);
-        service.handled.count(call.head.uri.path(), tonic::Code::ResourceExhausted);
-        service.refuse(call, to_status(&Failure::new(Code::Overloaded, text)));
+    }
+
+    fn take_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        self.permits.clone().try_acquire_owned().map_err(|_| {
+            let limit = self.limit;
+            let text = format!("call refused: too many wait on this connection, limit {limit}");
+            Failure::new(Code::Overloaded, text)
+        })
     }
 }

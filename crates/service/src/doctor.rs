@@ -9,7 +9,7 @@ use atoll_client::link::is_unspecified;
 use atoll_runtime::config::{self, NodeConfig};
 use atoll_text::finding::{Finding, check_free_space};
 
-use crate::open_files;
+use crate::{memory, open_files};
 
 /// The disk is probed with this many writes, or for this long.
 const PROBE_WRITES: u64 = 100;
@@ -19,7 +19,7 @@ const RENEW_DAYS: u64 = 30;
 
 /// Checks the settings in `file` and the environment, and this host against them.
 pub fn check_host(file: &Path) -> Vec<Finding> {
-    let config = match load(file) {
+    let mut config = match load(file) {
         Ok(config) => config,
         Err(error) => return vec![Finding::bad("settings", error.to_string())],
     };
@@ -44,31 +44,12 @@ pub fn check_host(file: &Path) -> Vec<Finding> {
     }
     findings.extend(check_permissions(&config.data));
     findings.push(check_open_files(&config));
-    findings.extend(memory_limit().map(|limit| check_memory(&config, limit)));
+    let bytes = memory::of(&config);
+    findings.push(match memory::fit(&mut config, bytes) {
+        Ok(()) => memory::check(&config, bytes),
+        Err(error) => Finding::bad("memory", error.to_string()),
+    });
     findings
-}
-
-/// The lowest memory limit of this process's control group and its parents.
-fn memory_limit() -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let files = Path::new(group).ancestors().map(|group| group.join("memory.max"));
-    let read = |file| std::fs::read_to_string(Path::new("/sys/fs/cgroup").join(file)).ok();
-    let files = files.chain(["memory/memory.limit_in_bytes".into()]);
-    // Version 1 writes a huge number for no limit.
-    files.filter_map(|file| read(file)?.trim().parse().ok()).min().filter(|it| *it < 1 << 60)
-}
-
-fn check_memory(config: &NodeConfig, limit: u64) -> Finding {
-    let buffers =
-        config.request_memory_bytes + atoll_runtime::job::slots(config) * config.job_memory;
-    let needed = config.engine_cache_bytes + 3 * config.engine_write_buffer_bytes + buffers as u64;
-    let text = format!("the settings allow {} MiB, the limit is {} MiB", needed >> 20, limit >> 20);
-    if needed <= limit {
-        return Finding::ok("memory", text);
-    }
-    let remedy = "lower engine_cache_bytes, request_memory_bytes or job_slots";
-    Finding::warn("memory", format!("{text}: {remedy}"))
 }
 
 fn load(file: &Path) -> anyhow::Result<NodeConfig> {
@@ -162,16 +143,6 @@ fn check_open_files(config: &NodeConfig) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn settings_above_the_memory_limit_are_a_warning() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "node_id = 1\ndata = 'data'\njob_slots = 2").unwrap();
-        let config = load(file.path()).unwrap();
-        let fits = "the settings allow 864 MiB, the limit is 1024 MiB";
-        assert_eq!(check_memory(&config, 1 << 30), Finding::ok("memory", fits));
-        assert!(format!("{:?}", check_memory(&config, 1 << 29)).contains("512 MiB: lower"));
-    }
 
     #[test]
     fn certificate_near_expiry_is_a_warning() {

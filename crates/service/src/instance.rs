@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use atoll_gateway::site::VERSION;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::diagnostics::Kind;
 use atoll_runtime::driver::{Node, NodeContext, StartError};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::gateway::{self, Gateways, NatsListeners};
 use crate::tasks::Tasks;
@@ -27,6 +27,25 @@ pub(crate) enum InstanceError {
     Start(#[from] StartError),
     #[error("the node's internal client can't be started: {0}")]
     Client(atoll_base::Failure),
+}
+
+/// Connections that wait to be accepted, as for `TcpListener::bind`.
+const BACKLOG: u32 = 128;
+
+/// Binds an address. `[::]` stands for all addresses of both versions of IP, on any host.
+async fn listen(address: &str) -> std::io::Result<TcpListener> {
+    let Some(any) = address.parse::<SocketAddrV6>().ok().filter(|it| it.ip().is_unspecified())
+    else {
+        return TcpListener::bind(address).await;
+    };
+    let Ok(socket) = TcpSocket::new_v6() else {
+        // The kernel has no IPv6.
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, any.port())).await;
+    };
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(any.into())?;
+    socket.listen(BACKLOG)
 }
 
 /// A node's bound sockets.
@@ -44,7 +63,7 @@ impl Listeners {
     /// Binds the addresses of the settings.
     pub(crate) async fn bind(config: &NodeConfig) -> Result<Self, InstanceError> {
         let bind = async |name, address: &String| {
-            TcpListener::bind(address).await.map_err(|source| InstanceError::Listen {
+            listen(address).await.map_err(|source| InstanceError::Listen {
                 name,
                 address: address.clone(),
                 source,

@@ -9,15 +9,15 @@ use atoll_runtime::config::{self, LogFormat, NodeConfig};
 use atoll_runtime::driver::NetworkThreads;
 use atoll_runtime::restart::{self, restart};
 use atoll_runtime::spawn::{Scope, spawn};
+use atoll_text::finding::Level;
 use atoll_transport::Tls;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::instance::{Instance, Listeners};
-use crate::log_targets;
-use crate::open_files;
 use crate::systemd::Notifier;
+use crate::{init, log_targets, memory, open_files};
 
 /// The flag of the container image's default command.
 const OR_TRIAL: &str = "or-trial";
@@ -66,7 +66,11 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let trial = trial_folder.and_then(|it| config::load_trial(&args.flags, environment, it));
     let is_trial = trial.is_some();
     let mut config = trial.unwrap_or_else(|| config::load(&args.flags, environment))?;
+    if config.job_programs && std::process::id() == 1 {
+        return init::run_node_as_child().context("the node can't start as a child of process 1");
+    }
     start_logging(&config)?;
+    fit_into_memory(&mut config)?;
     if is_trial {
         tracing::warn!(
             "this node has no settings, so it is for trials only: it has one copy of its data, and \
@@ -117,6 +121,20 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         }
         Ok(ExitCode::SUCCESS)
     })?
+}
+
+fn fit_into_memory(config: &mut NodeConfig) -> anyhow::Result<()> {
+    let bytes = memory::of(config);
+    memory::fit(config, bytes)?;
+    atoll_transport::memory::set(bytes);
+    if bytes < atoll_transport::memory::FULL_BYTES {
+        tracing::info!("caches and budgets are sized for {} MiB of memory", bytes >> 20);
+    }
+    let finding = memory::check(config, bytes);
+    if finding.level != Level::Ok {
+        tracing::warn!("too little memory: {}", finding.message);
+    }
+    Ok(())
 }
 
 fn warn_of_unspecified_host(config: &NodeConfig) {

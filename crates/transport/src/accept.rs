@@ -302,7 +302,7 @@ impl Accepted {
     /// Returns the caller's address.
     #[must_use]
     pub fn remote_address(&self) -> Option<SocketAddr> {
-        self.tcp().peer_addr().ok()
+        self.tcp().peer_addr().ok().map(canonical)
     }
 
     /// Returns the address that the caller has connected to.
@@ -402,6 +402,12 @@ impl AsyncWrite for Accepted {
     fn is_write_vectored(&self) -> bool {
         false
     }
+}
+
+/// Returns an IPv4 address in its usual form, which a socket that listens on `[::]` does not.
+#[must_use]
+pub fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 #[cfg(test)]

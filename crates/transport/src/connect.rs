@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -13,6 +14,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::service_fn;
 
+use crate::resolve::connect_tcp;
 use crate::tls::{H2, Tls};
 
 /// Connects to `endpoint`. With `tls`, verifies the server's certificate.
@@ -29,15 +31,17 @@ pub fn connect<'a>(
 }
 
 async fn open_channel(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, Error> {
-    let Some(tls) = tls.cloned() else { return endpoint.connect().await };
-    let connector = service_fn(move |address: Uri| {
+    let (tls, time_limit) = (tls.cloned(), endpoint.get_connect_timeout().unwrap_or(Duration::MAX));
+    let connector = service_fn(move |uri: Uri| {
         let tls = tls.clone();
         async move {
-            let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
-            let port = address.port_u16().unwrap_or(443);
-            let stream = match tls.connect(host, H2, tcp(host, port).await?).await? {
+            let address = uri.authority().map_or("", |it| it.as_str());
+            let tcp = connect_tcp(address, time_limit).await?;
+            let Some(tls) = tls else { return Ok(TokioIo::new(Either::Right(tcp))) };
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+            let stream = match tls.connect(host, H2, tcp).await? {
                 Some(stream) => Either::Left(Explained(stream, tls)),
-                None => Either::Right(tcp(host, port).await?),
+                None => Either::Right(connect_tcp(address, time_limit).await?),
             };
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
@@ -45,10 +49,14 @@ async fn open_channel(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel,
     endpoint.connect_with_connector(connector).await
 }
 
-async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((host, port)).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+/// Returns the message of the innermost error. That of tonic is only "transport error".
+#[must_use]
+pub fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    cause.to_string()
 }
 
 /// Rewords errors of reads: in TLS 1.3 a client learns only there that its certificate is refused.

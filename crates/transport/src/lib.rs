@@ -7,6 +7,8 @@
 //! - [`node_token`]: how a node's own client identifies itself.
 //! - [`outbox`]: a write buffer that many tasks share for one connection.
 //! - [`budget`]: a limit of a node, and each user's share of it.
+//! - [`memory`]: fits those limits into the memory of a node.
+//! - [`resolve`]: lookups of host names.
 //! - [`call`]: encoding and decoding of requests and responses.
 //! - [`status`]: conversions between failures and gRPC statuses.
 //! - [`accept`](accept()): connection limits and protocol detection for listeners.
@@ -24,10 +26,12 @@ pub mod grpc_service;
 pub mod limits;
 #[cfg(feature = "links")]
 pub mod link;
+pub mod memory;
 pub mod node_token;
 pub mod outbox;
 mod pin_in_place;
 mod rarely_ready;
+pub mod resolve;
 #[cfg(feature = "links")]
 pub mod response_chunks;
 mod shared_stream;
@@ -36,9 +40,9 @@ pub mod tls;
 pub mod wrong_port;
 
 pub use accept::{
-    AcceptLimits, Accepted, AcceptedProtocols, Capacity, ConnectInfo, Protocol, accept,
+    AcceptLimits, Accepted, AcceptedProtocols, Capacity, ConnectInfo, Protocol, accept, canonical,
 };
-pub use connect::connect;
+pub use connect::{connect, root_cause};
 pub use pin_in_place::pin_in_place;
 pub use rarely_ready::rarely_ready;
 pub use shared_stream::SharedStream;

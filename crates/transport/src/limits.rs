@@ -22,7 +22,8 @@ pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
 pub const CLUSTER: &str = "atoll-cluster";
 /// The value of [`CLUSTER`] from a client that has not met a cluster yet.
 pub const ANY_CLUSTER: &str = "any";
-/// The header in which a node that opens a session names its id.
+/// The header in which a node that opens a session names its id. In a request it names the node that
+/// is meant, and any other refuses the call.
 pub const NODE: &str = "atoll-node";
 /// The header in which a client names itself. Without it, the header `user-agent` counts.
 pub const CLIENT_NAME: &str = "atoll-client-name";
@@ -83,7 +84,6 @@ impl WireLimits {
     /// If the address is invalid.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         Ok(Endpoint::from_shared(format!("http://{address}"))?
-            .tcp_nodelay(true)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .connect_timeout(self.connect_timeout)

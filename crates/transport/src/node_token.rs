@@ -8,7 +8,7 @@
 use atoll_base::{Code, Failure};
 use atoll_wire::peer_v1::NodeTokenRequest;
 
-use crate::connect::connect;
+use crate::connect::{connect, root_cause};
 use crate::limits::WireLimits;
 use crate::stub::peer_v1::peer_client::PeerClient;
 use crate::tls::Tls;
@@ -27,7 +27,8 @@ pub const PEER_ADDRESS_METADATA: &str = "atoll-peer-address";
 /// `Unreachable`, or `PermissionDenied` at a closed port.
 pub async fn request_node_token(address: &str, tls: Option<&Tls>) -> Result<String, Failure> {
     let unreachable = |error: &dyn std::error::Error| {
-        let text = format!("request for a node token at peer port {address} failed: {error}");
+        let cause = root_cause(error);
+        let text = format!("request for a node token at peer port {address} failed: {cause}");
         Failure::new(Code::Unreachable, text)
     };
     let limits = WireLimits::default();

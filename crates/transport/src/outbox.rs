@@ -35,7 +35,7 @@ pub struct OutboxLimits {
 
 impl Default for OutboxLimits {
     fn default() -> Self {
-        Self { one_bytes_max: 32 << 20, all_bytes_max: 256 << 20 }
+        Self { one_bytes_max: 32 << 20, all_bytes_max: crate::memory::scaled(256 << 20) }
     }
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use crate::accept::PREFACE;
+use crate::resolve::connect_tcp;
 use crate::tls::{H2, Tls};
 
 /// A wrong port fails an attempt within this time. It also limits [`describe`].
@@ -22,7 +22,7 @@ pub async fn describe(address: &str, tls: Option<&Tls>) -> Option<&'static str> 
 
 async fn probe(address: &str, tls: Option<&Tls>) -> Option<&'static str> {
     const HTTP: &str = "this is an HTTP port; clients use the client port";
-    let connect = async || TcpStream::connect(address).await.ok();
+    let connect = async || connect_tcp(address, TIMEOUT).await.ok();
     match (&first_bytes(connect().await?, PREFACE).await[..], tls) {
         (b"INFO ", _) => Some("this is a NATS port; clients use the client port"),
         (b"HTTP/", _) => Some(HTTP),

@@ -3,16 +3,16 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, NodeId};
 use atoll_cluster::auth::Secret;
 use atoll_cluster::catalog::region::Region;
-use atoll_transport::Tls;
-use atoll_transport::limits::{ANY_CLUSTER, CLIENT_NAME, CLUSTER, REGION};
+use atoll_transport::limits::{ANY_CLUSTER, CLIENT_NAME, CLUSTER, NODE, REGION};
 use atoll_transport::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
 };
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
+use atoll_transport::{Tls, root_cause};
 use atoll_wire::etcd::etcdserverpb::AuthenticateRequest;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
@@ -33,6 +33,8 @@ pub struct Credentials {
     region: Option<AsciiMetadataValue>,
     /// The cluster that the client has met first.
     cluster: Arc<OnceLock<AsciiMetadataValue>>,
+    /// The only node that may serve the calls.
+    node: Option<NodeId>,
 }
 
 enum Source {
@@ -62,6 +64,7 @@ pub struct CallToken {
     name: Option<AsciiMetadataValue>,
     region: Option<AsciiMetadataValue>,
     cluster: Option<AsciiMetadataValue>,
+    node: Option<NodeId>,
 }
 
 impl CallToken {
@@ -83,6 +86,9 @@ impl CallToken {
         }
         if let Some(cluster) = self.cluster {
             request.metadata_mut().insert(CLUSTER, cluster);
+        }
+        if let Some(node) = self.node {
+            request.metadata_mut().insert(NODE, node.0.into());
         }
         if let Some(mut token) = self.token {
             token.set_sensitive(true);
@@ -143,6 +149,20 @@ impl Credentials {
         Self { name: AsciiMetadataValue::try_from(name.as_bytes()).ok(), ..self }
     }
 
+    /// Makes any other node refuse the calls, if a node is given.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_node(self, node: Option<NodeId>) -> Self {
+        Self { node, ..self }
+    }
+
+    /// Returns a token that only names the client's cluster, for a call that needs no login.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_login(&self) -> CallToken {
+        CallToken { cluster: self.cluster_header(), node: self.node, ..CallToken::default() }
+    }
+
     /// Returns the credentials for a client that has not met a cluster yet.
     pub(super) fn for_any_cluster(self) -> Self {
         Self { cluster: Arc::default(), ..self }
@@ -200,7 +220,13 @@ impl Credentials {
     ) -> Result<T, Failure> {
         let call = |token| {
             let (name, region) = (self.name.clone(), self.region.clone());
-            call(CallToken { name, region, cluster: self.cluster_header(), ..token })
+            call(CallToken {
+                name,
+                region,
+                cluster: self.cluster_header(),
+                node: self.node,
+                ..token
+            })
         };
         let Some(source) = &self.source else {
             return call(CallToken::default()).await.map_err(failure);
@@ -247,8 +273,7 @@ impl Source {
         let token = || token.lock().unwrap_or_else(PoisonError::into_inner);
         let _turn = tokio::time::timeout(LOGIN_WAIT, login.lock()).await;
         if *token() == *unusable {
-            let headers = CallToken { cluster: caller.cluster_header(), ..CallToken::default() };
-            let new = log_in(channel, headers, user, password).await?;
+            let new = log_in(channel, caller.without_login(), user, password).await?;
             *token() = new;
         }
         Ok(token().clone())
@@ -291,13 +316,4 @@ fn failure(status: Status) -> Failure {
         failure.message = root_cause(source);
     }
     failure
-}
-
-/// The message of the innermost error, which is the most specific one.
-pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
 }

@@ -13,14 +13,19 @@ use atoll_base::{ClusterFormat, Code, Failure, NodeId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_transport::call::{decode_answer, encode_call};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, WireLimits};
+use atoll_transport::limits::{
+    CLUSTER, FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, WireLimits,
+};
+use atoll_transport::resolve::resolve;
 use atoll_transport::status::from_status;
+use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
-use atoll_transport::{Tls, connect, wrong_port};
+use atoll_transport::{Tls, connect, root_cause, wrong_port};
+use atoll_wire::etcd::etcdserverpb::AuthStatusRequest;
 use atoll_wire::v1::{ClientFrame, ClusterStatusRequest, ServerFrame};
 use bytes::Bytes;
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -28,7 +33,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::credentials::root_cause;
 use super::directory::Directory;
 use super::{
     AnswerSource, BoxFuture, Call, CallSink, Connection, Connector, Credentials, Link, NodeInfo,
@@ -114,6 +118,47 @@ impl RemoteLinks {
         self.directory.leads_to_other_node(address)
     }
 
+    /// Returns the node that has this client address, by the catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn node_at(&self, address: &str) -> Option<NodeId> {
+        Some(self.directory.node(address)?.0)
+    }
+
+    /// Whether a node of another cluster than this client's responds at the address.
+    #[doc(hidden)]
+    pub async fn leads_to_other_cluster(&self, address: &str) -> bool {
+        let Ok(channel) = self.connect(address).await else { return false };
+        let request = self.credentials.without_login().request(AuthStatusRequest {});
+        let refusal = AuthClient::new(channel).auth_status(request).await.err();
+        refusal.is_some_and(|status| status.metadata().contains_key(CLUSTER))
+    }
+
+    /// Asks the node at `address` to open a session with each of `nodes`, as it does for its own calls.
+    /// Returns why it can't, for each node that it does not reach within `timeout`.
+    #[doc(hidden)]
+    pub async fn unreached_from(
+        &self,
+        address: &str,
+        nodes: &[NodeId],
+        timeout: Duration,
+    ) -> Vec<(NodeId, String)> {
+        let (links, address) = (self.clone(), address.to_owned());
+        let link = RemoteLink { links, address, node: None, direct: Arc::default() };
+        // A node that this client can't reach has a finding of its own.
+        let Ok(channel) = self.connect(&link.address).await else { return Vec::new() };
+        let why_not = async |node: &NodeId| match tokio::time::timeout(
+            timeout,
+            link.open(&channel, Some(*node)),
+        )
+        .await
+        {
+            Ok(opened) => Some((*node, opened.err()?.message)),
+            Err(_) => Some((*node, format!("no response within {timeout:?}"))),
+        };
+        join_all(nodes.iter().map(why_not)).await.into_iter().flatten().collect()
+    }
+
     /// Connects to the node with this client address. The error is the cause.
     async fn connect(&self, address: &str) -> Result<Channel, String> {
         let at = async |address: &str| {
@@ -163,6 +208,8 @@ impl Connector for RemoteLinks {
 
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
         Box::pin(async move {
+            // Unlike a session, the caller makes no later attempt that could use a slow answer.
+            let _ = resolve(&self.directory.destination(address)).await;
             self.connect(address).await.map_err(|cause| {
                 Failure::new(Code::Unreachable, format!("connect to {address} failed: {cause}"))
             })
@@ -174,7 +221,8 @@ impl Connector for RemoteLinks {
             let unreachable = |cause| Failure::new(Code::Unreachable, cause);
             let channel = self.connect(address).await.map_err(unreachable)?;
             let admin = AdminClient::new(channel.clone());
-            let call = self.credentials.call(&channel, |token| async {
+            let credentials = self.credentials().for_node(self.node_at(address));
+            let call = credentials.call(&channel, |token| async {
                 let (sent_ms, request) =
                     (wall_clock_ms(), token.request(ClusterStatusRequest { all: false }));
                 Ok((sent_ms, admin.clone().cluster_status(request).await?.into_inner()))

@@ -170,8 +170,9 @@ impl Client {
     /// Returns a node's mode once it has applied the change of `revision`.
     async fn auth_mode_at(&self, address: &str, revision: Revision) -> Result<AuthMode, Failure> {
         let mut node = AuthClient::new(self.inner().links.channel(address).await?);
+        let token = self.credentials_at(address).without_login();
         loop {
-            let status = node.auth_status(AuthStatusRequest {}).await;
+            let status = node.auth_status(token.clone().request(AuthStatusRequest {})).await;
             match status.map_err(|status| from_status(&status))?.into_inner() {
                 status if status.auth_revision < revision.0 => sleep(POLL_INTERVAL).await,
                 status if status.observe => return Ok(AuthMode::Observe),

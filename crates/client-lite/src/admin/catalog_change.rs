@@ -89,6 +89,22 @@ impl Client {
         self.change_if_needed(|catalog| Ok(plan(catalog)), self.default_deadline()).await
     }
 
+    /// Returns a revision that no other data folder which joins as `node` gets.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if a node has the id; otherwise as a put.
+    #[doc(hidden)]
+    pub async fn begin_join(&self, node: NodeId) -> Result<Revision, Failure> {
+        let deadline = self.default_deadline();
+        replan(deadline, || async {
+            self.inner().newest_map(deadline).await?;
+            let txn = atoll_cluster::plan::members::begin_join(&self.catalog(), node)?;
+            let reply = self.inner().command(SYSTEM, Op::Txn(txn), deadline).await?.reply;
+            Ok(committed(reply)?.map(|done| done.revision))
+        })
+        .await
+    }
+
     /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
     pub(crate) async fn commit_catalog_txn(
         &self,

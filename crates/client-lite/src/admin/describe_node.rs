@@ -18,7 +18,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn describe_node(&self, address: &str) -> Result<DescribeNodeResponse, Failure> {
         let links = &self.inner().links;
-        let (channel, credentials) = (links.channel(address).await?, links.credentials());
+        let (channel, credentials) = (links.channel(address).await?, self.credentials_at(address));
         let call = credentials.call(&channel, |token| async {
             let mut node =
                 AdminClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);

@@ -1,6 +1,6 @@
 //! Adding and removing nodes and shard members. The cluster runs each change as an operation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Feature, Happened, NodeId, Revision, Role, ShardId};
@@ -222,15 +222,24 @@ impl<'a> MemberChange<'a> {
     async fn move_copies(&mut self) -> Result<bool, Failure> {
         let (client, node) = (self.client, self.node);
         let (mut feed, mut is_draining) = (client.follow_moves(), false);
-        // A shard stays in here even if the report of its target is late once.
-        let mut leaving = BTreeSet::new();
+        // A shard stays in here even if the report of its target is late once. But another removal may
+        // take that target away, or move its own copy there. Then the shard is judged again.
+        let (mut leaving, mut targets) = (BTreeMap::new(), Vec::new());
         let (mut last_count, mut last_progress) = (0, Instant::now());
         loop {
             let (reports, catalog) = (client.reports().await, client.catalog());
             let is_member =
                 |id| catalog.live_shard(id).is_some_and(|it| it.role_of(node).is_some());
-            leaving.extend(movable_from(&catalog, &reports, node));
-            leaving.retain(|id| is_member(*id));
+            let takes_copies = |id: &NodeId| catalog.balance().node(*id).mode != NodeMode::Draining;
+            let now = Vec::from_iter(catalog.nodes().map(|it| it.id).filter(takes_copies));
+            if std::mem::replace(&mut targets, now) != targets {
+                leaving.clear();
+            }
+            let epoch_of = |id| catalog.live_shard(id).map(|it| it.epoch);
+            leaving.extend(
+                movable_from(&catalog, &reports, node).into_iter().map(|id| (id, epoch_of(id))),
+            );
+            leaving.retain(|id, epoch| is_member(*id) && *epoch == epoch_of(*id));
             if !leaving.is_empty() && !is_draining {
                 client.drain(node).start().await?;
                 is_draining = true;
@@ -243,7 +252,7 @@ impl<'a> MemberChange<'a> {
             // The move of another replica may make room. One to this node is rolled back later.
             let moves = catalog.balance().moves().filter(|(_, it)| it.to != Some(node));
             let moving = moves.map(|(id, _)| id).filter(|id| is_member(*id));
-            let awaited: BTreeSet<ShardId> = leaving.iter().copied().chain(moving).collect();
+            let awaited: BTreeSet<ShardId> = leaving.keys().copied().chain(moving).collect();
             let Some(first) = awaited.first() else { return Ok(is_draining) };
             if std::mem::replace(&mut last_count, awaited.len()) != awaited.len() {
                 last_progress = Instant::now();

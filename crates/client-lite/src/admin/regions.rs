@@ -80,7 +80,8 @@ impl Client {
     async fn round_trips_of(&self, node: NodeId) -> Result<RoundTrips, Failure> {
         let (links, address) =
             (&self.inner().links, self.inner().map.load().node(node)?.address.clone());
-        let (channel, credentials) = (links.channel(&address).await?, links.credentials());
+        let (channel, credentials) =
+            (links.channel(&address).await?, self.credentials_at(&address));
         let call = credentials.call(&channel, |token| async {
             let request = token.request(pb::RoundTripsRequest { all: false });
             AdminClient::new(channel.clone()).round_trips(request).await

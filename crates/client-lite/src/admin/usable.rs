@@ -75,7 +75,7 @@ impl Client {
         let links = &self.inner().links;
         let revision: u64 = self.inner().map.load().catalog.revision().0;
         let channel = links.channel(address).await?;
-        let credentials = links.credentials();
+        let credentials = self.credentials_at(address);
         let call = credentials.call(&channel, |token| {
             let mut request = token.request(ListKeyspacesRequest {});
             request.metadata_mut().insert(CATALOG_REVISION, revision.into());

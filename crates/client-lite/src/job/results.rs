@@ -77,7 +77,7 @@ impl JobResults {
     ) -> Result<Option<u64>, Failure> {
         let call = async {
             let channel = self.channel(node).await?;
-            let credentials = self.client.inner().links.credentials();
+            let credentials = self.client.inner().links.credentials().for_node(Some(node));
             let call = credentials.call(&channel, |token| async {
                 JobsClient::new(channel.clone()).load(token.request(request.clone())).await
             });
@@ -93,7 +93,7 @@ impl JobResults {
 
     async fn call(&self, node: NodeId, request: &JobFetchRequest) -> Result<Bytes, Failure> {
         let channel = self.channel(node).await?;
-        let credentials = self.client.inner().links.credentials();
+        let credentials = self.client.inner().links.credentials().for_node(Some(node));
         let call = credentials.call(&channel, |token| async {
             JobsClient::new(channel.clone()).fetch(token.request(request.clone())).await
         });

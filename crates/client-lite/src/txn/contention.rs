@@ -9,6 +9,7 @@ use atoll_api::{PartKey, TxnId, TxnOp};
 use atoll_base::{Code, Failure, Happened, ShardId, Timestamp};
 use atoll_client_connection::ids::random;
 use atoll_cluster::RequestBody;
+use atoll_cluster::auth::{AuthMode, Check, Rights};
 use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority, Tries};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -37,12 +38,16 @@ pub(super) struct Contention {
     priority: Option<Priority>,
     /// If the priority is that of a gateway's caller: how long its next try may take.
     callers_time: Option<Duration>,
+    /// The user of a gateway.
+    user: Option<String>,
 }
 
 /// The reservations of one transaction. Dropping it releases them.
 pub(crate) struct Priority {
     inner: Arc<Inner>,
     seniority: Seniority,
+    /// The rights of a gateway's caller. A node checks those of any other client itself.
+    rights: Option<Rights>,
     /// By shard: a key that locates the shard, and the keys of the last attempt there.
     keys: Mutex<Keys>,
 }
@@ -60,7 +65,13 @@ impl Contention {
             last_conflict: None,
             priority: None,
             callers_time: None,
+            user: None,
         }
+    }
+
+    /// Limits the reservations to what the user of a gateway may do.
+    pub(super) fn on_behalf_of(self, user: Option<&str>) -> Self {
+        Self { user: user.map(str::to_owned), ..self }
     }
 
     /// Continues after the tries that a gateway's caller has made.
@@ -76,7 +87,11 @@ impl Contention {
 
     fn begin_priority(&mut self, seniority: Seniority) {
         let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
-        self.priority = Some(Priority { inner, seniority, keys });
+        let map = self.inner.map.load();
+        let auth = map.catalog.auth();
+        let user = self.user.as_ref().and_then(|name| auth.users.get(name));
+        let rights = user.filter(|_| auth.mode == AuthMode::On).map(|user| auth.rights_of(user));
+        self.priority = Some(Priority { inner, seniority, rights, keys });
         // Others wait from now on.
         self.retries.shorten();
     }
@@ -160,7 +175,8 @@ impl Priority {
 
     async fn renew(&self, attempt: Option<TxnId>, duration: Duration, deadline: Instant) {
         let keys = self.lock().clone();
-        Box::pin(send(&self.inner, (self.seniority, attempt), keys, duration, deadline)).await;
+        let owner = (self.seniority, attempt, self.rights.as_ref());
+        Box::pin(send(&self.inner, owner, keys, duration, deadline)).await;
     }
 
     fn lock(&self) -> MutexGuard<'_, Keys> {
@@ -174,22 +190,29 @@ impl Drop for Priority {
         let mut keys = std::mem::take(&mut *self.lock());
         keys.values_mut().for_each(|(_, keys)| *keys = ReservedKeys::default());
         let deadline = Instant::now() + RESERVED_FOR;
-        let release =
-            async move { send(&inner, (seniority, None), keys, Duration::ZERO, deadline).await };
+        let release = async move {
+            send(&inner, (seniority, None, None), keys, Duration::ZERO, deadline).await
+        };
         self.inner.runtime.spawn(release);
     }
 }
 
 async fn send(
     inner: &Inner,
-    (seniority, attempt): (Seniority, Option<TxnId>),
+    (seniority, attempt, rights): (Seniority, Option<TxnId>, Option<&Rights>),
     keys: Keys,
     duration: Duration,
     deadline: Instant,
 ) {
     let deadline = deadline.min(Instant::now() + RESERVED_FOR);
     let requests = keys.into_values().map(|(key, keys)| async move {
-        let reservation = Reservation { seniority, attempt, keys, duration };
+        let read_only = ReservedKeys::default();
+        let mut reservation = Reservation { seniority, attempt, keys, read_only, duration };
+        if let Some(rights) = rights {
+            let catalog = &inner.map.load().catalog;
+            let keyspace = catalog.keyspace_name(key.keyspace).unwrap_or_default();
+            Check { rights, keyspace }.limit_reservation(&mut reservation, catalog);
+        }
         let body = RequestBody::Reserve(Box::new(reservation));
         inner.read(Where::Part(&key), body, deadline).await
     });

@@ -115,7 +115,7 @@ impl Inner {
         plan: &Plan,
         terms: Terms<'_>,
     ) -> Result<TxnResponse, Refused> {
-        let mut contention = Contention::new(self);
+        let mut contention = Contention::new(self).on_behalf_of(terms.user);
         if let Some(tries) = terms.tries {
             contention.resume(tries);
         }

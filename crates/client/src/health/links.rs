@@ -68,6 +68,15 @@ impl Links {
                     format!("node {node} stays ready, as no node has a quicker disk: {disk}");
                 findings.push(Finding::bad("syncs", text));
             }
+            if !report.only_in_bootstrap.is_empty() {
+                let text = format!(
+                    "the setting bootstrap of node {node} lists node {}, which is not in this \
+                     cluster. The list counts only when a cluster is founded: start a new node with \
+                     --join, and take a removed one off the list",
+                    list(&report.only_in_bootstrap, ", ")
+                );
+                findings.push(Finding::warn("bootstrap", text));
+            }
             if let Some(disk) = &report.slow_disk {
                 findings.push(Finding::warn("syncs", format!("node {node} gives way: {disk}")));
             }

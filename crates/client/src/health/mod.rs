@@ -1,6 +1,7 @@
 //! The checks of a cluster. `atoll doctor`, the console's headline and the metric that the alerts
 //! read all report these, so that they can't disagree.
 
+mod addresses;
 mod backups;
 pub mod catch_up;
 mod damage;
@@ -22,7 +23,7 @@ use atoll_client_lite::{Client, ClusterStatus, by_keyspace};
 use atoll_cluster::scrub::ScrubRequest;
 use atoll_cluster::usage::{ClusterUsage, LaneUsage};
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
-use atoll_text::finding::Finding;
+use atoll_text::finding::{Finding, Level};
 use futures_util::future::join_all;
 
 use self::links::Links;
@@ -58,6 +59,15 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     findings.extend(history::check(&catalog, &lanes));
     findings.extend(queues::check(&catalog, &lanes));
     Ok((status, findings))
+}
+
+/// Adds what new connections show: endpoints of another cluster, and nodes that can't call others.
+pub async fn check_addresses(client: &Client, status: &ClusterStatus, findings: &mut Vec<Finding>) {
+    // A link that is down explains the calls that fail too.
+    if !findings.iter().any(|it| it.check == "links" && it.level == Level::Bad) {
+        findings.extend(addresses::check_nodes(client, status).await);
+    }
+    findings.extend(addresses::check_endpoints(client).await);
 }
 
 /// Adds the keys of the damaged values that `findings` count, if the client has the role `root`.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::rights::is_internal;
 use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
 use crate::description::{PartitionRight, RequestKeys, RequestRight};
+use crate::reservation::Reservation;
 use crate::{Catalog, LeaderlessRequest, RequestBody};
 
 /// How much of a key a refusal shows.
@@ -82,11 +83,22 @@ impl Check<'_> {
             RequestRight::ReadOrWrite(stream) => self.part_key(&stream_home(stream)),
             RequestRight::Reserve(reservation) => {
                 self.member()?;
-                reservation.keys.ranges().iter().try_for_each(|range| {
+                reservation.ranges().try_for_each(|range| {
                     let check = |action| self.keys(action, &range.start, &range.key_end());
                     check(Action::Read).or_else(|_| check(Action::Write))
                 })
             }
+        }
+    }
+
+    /// Marks the keys of a reservation that the caller may not write.
+    pub fn limit_reservation(self, reservation: &mut Reservation, catalog: &Catalog) {
+        let may_write_all = match catalog.stream_in(self.keyspace) {
+            Some((keyspace, stream)) => Check { keyspace, ..self }.stream(Action::Write, stream),
+            None => self.all_keys(Action::Write),
+        };
+        if may_write_all.is_err() {
+            reservation.set_apart(self.rights.ranges(Action::Write, self.keyspace));
         }
     }
 

@@ -102,7 +102,7 @@ impl NodeRecord {
         Self { unknown: w.finish().into(), ..self }
     }
 
-    /// The catalog's revision at which the node's data folder found its node id free. Zero for an
+    /// The revision of the write with which the node's data folder found its id free. Zero for an
     /// initial member, and for a node that joined before format 6.
     #[must_use]
     pub fn join_revision(&self) -> Revision {

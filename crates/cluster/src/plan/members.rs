@@ -287,6 +287,26 @@ pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>,
     Ok(Some(txn))
 }
 
+/// Plans the write whose revision becomes the join revision of a new data folder (FOUND-4). It
+/// changes no value. Two folders that only read the catalog could see the same revision.
+///
+/// # Errors
+/// `AlreadyExists` if a node has the id.
+pub fn begin_join(catalog: &Catalog, node: NodeId) -> Result<TxnOp, Failure> {
+    if catalog.node(node).is_some() {
+        let text = format!("node {node} is in the cluster already");
+        return Err(Failure::new(Code::AlreadyExists, text));
+    }
+    let no_catalog = || Failure::new(Code::NoLeader, "the cluster is not bootstrapped yet");
+    let next = catalog.next_ids().ok_or_else(no_catalog)?;
+    let mut txn = write(&Record::Next(next.record.clone()), Some(next.revision));
+    txn.compares.push(unchanged(&RecordKey::Node(node), None));
+    if injected_bug!(JoinOnlyReads) {
+        txn.then.clear();
+    }
+    Ok(txn)
+}
+
 /// Plans to let a node join without a certificate, or to take that back.
 ///
 /// # Errors

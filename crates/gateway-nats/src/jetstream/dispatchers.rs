@@ -13,6 +13,7 @@ use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
 use atoll_runtime::shares::{DISPATCHERS_MAX, PULLS_MAX, Resource};
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
+use atoll_transport::memory::scaled;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -58,7 +59,7 @@ impl Dispatchers {
             streams: StreamAccess::new(access),
             advisories: Advisories { subjects: access.ctx.subjects.clone() },
             waiting: Arc::new(Semaphore::new(PULLS_MAX)),
-            page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
+            page_bytes: Arc::new(Semaphore::new(scaled(PAGE_BYTES_MAX))),
             running: Mutex::default(),
             reporting: Mutex::default(),
             stop,

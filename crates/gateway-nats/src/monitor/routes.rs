@@ -8,6 +8,7 @@ use atoll_gateway::access::Login;
 use atoll_gateway::access::http::HttpPeer;
 use atoll_runtime::diagnostics::{Api, ObservedCall, Record, RequestKind, Scope};
 use atoll_runtime::shares::ResponseMemory;
+use atoll_transport::memory::scaled;
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
@@ -113,7 +114,7 @@ async fn read(
 /// Counts a response against the node's memory for responses, until it is sent.
 fn counted(call: &ObservedCall, body: Vec<u8>) -> Result<Bytes, Failure> {
     if body.len() >= LARGE_BYTES_MIN {
-        ResponseMemory::check_growth(body.len(), HELD_BYTES_MAX)?;
+        ResponseMemory::check_growth(body.len(), scaled(HELD_BYTES_MAX))?;
     }
     Ok(call.count_response(body.len()).attach_to(body.into()))
 }

@@ -100,6 +100,11 @@ impl SessionAccess {
                 return Ok(Verdict::DependsOnLease(rest));
             }
             self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
+            if caller.requester.role == Role::Limited
+                && matches!(request.body, RequestBody::Reserve(_))
+            {
+                view.with(|catalog| limit_reservation(&caller.rights, request, catalog));
+            }
             if request.body.describe().is_filtered && caller.rights.level() == Level::User {
                 let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
                 return Ok(Verdict::Filtered(keyspace.unwrap_or_default()));
@@ -223,6 +228,13 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
     // An unknown keyspace is treated as one of Atoll's own.
     let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
+}
+
+fn limit_reservation(rights: &Rights, request: &mut ShardRequest, catalog: &Catalog) {
+    let keyspace = keyspace_of(request, catalog).unwrap_or_default();
+    if let RequestBody::Reserve(reservation) = &mut request.body {
+        Check { rights, keyspace }.limit_reservation(reservation, catalog);
+    }
 }
 
 fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {

@@ -64,8 +64,12 @@ impl Requests {
 
     /// Returns the body of the gRPC call. If that fails, the reason is also put in `error`.
     pub(super) async fn into_body(mut self, error: Arc<OnceLock<Status>>) -> Result<Body, Status> {
-        // A refusal before a small body has arrived would close an HTTP/1 connection.
+        // A refusal before a small body has arrived would close an HTTP/1 connection. So only a lack
+        // of memory for the waiting call refuses it that early.
+        let waiting = self.budget.reserve(Pool::Calls, RequestBudget::CALL_BYTES);
+        let waiting = waiting.map_err(|failure| to_status(&failure))?;
         in_time(self.read_chunk()).await?;
+        drop(waiting);
         let messages = try_unfold(self, |mut this| async {
             Ok::<_, Status>(this.next().await?.map(|message| (message, this)))
         });

@@ -83,6 +83,11 @@ impl Method {
         }
     }
 
+    /// Whether a call can take the node's memory for as long as its client wants.
+    pub(crate) fn stays_open(self) -> bool {
+        self.depends_on_others() || matches!(self.rule, Rule::Stream(_) | Rule::Session)
+    }
+
     /// Whether a call may wait for a lock or for messages.
     pub(crate) fn may_wait(self) -> bool {
         matches!(self.length, Length::Waits | Length::FollowsMessages)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::ErrorKind;
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 
 use atoll_transport::Tls;
@@ -23,6 +24,7 @@ const DEFAULT_DATA: &str = "ATOLL_DEFAULT_DATA";
 
 /// Where a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "the names describe the variants")]
 pub enum Source {
     Flag,
     Variable,
@@ -265,7 +267,8 @@ fn listen_on_default_ports(config: &mut NodeConfig) {
     let Some(own) = own.filter(|it| it.has_default_ports && !is_loopback(&it.client)) else {
         return;
     };
-    let host = if own.client.starts_with('[') { "[::]" } else { "0.0.0.0" };
+    // A name may stand for addresses of either version.
+    let host = if own.client.parse::<SocketAddrV4>().is_ok() { "0.0.0.0" } else { "[::]" };
     let listens = [
         ("listen", &mut config.listen),
         ("peer_listen", &mut config.peer_listen),

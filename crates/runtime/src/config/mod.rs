@@ -15,11 +15,13 @@ mod value;
 
 pub use bootstrap::{Bootstrap, Member};
 pub use load::load;
-pub use load::{ConfigError, check_variables, is_loopback, load_flags, load_trial, matches_of};
+pub use load::{
+    ConfigError, Source, check_variables, is_loopback, load_flags, load_trial, matches_of,
+};
 pub use retention::Retention;
 #[cfg(test)]
 pub(crate) use table::SETTINGS;
-pub use table::{LogFormat, NodeConfig, SettingText};
+pub use table::{LogFormat, MEMORY_BYTES_MIN, NodeConfig, SettingText};
 
 #[cfg(test)]
 mod tests;

@@ -48,6 +48,8 @@ pub struct NodeConfig {
     pub connections_max: usize,
     pub http_connections_max: usize,
     pub requests_in_flight_max: usize,
+    /// `None` for the memory of the container or the machine.
+    pub memory_bytes: Option<u64>,
     pub request_memory_bytes: usize,
     pub message_bytes_max: usize,
     pub key_bytes_max: u64,
@@ -178,6 +180,8 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+/// The least memory with which a node starts.
+pub const MEMORY_BYTES_MIN: u64 = 256 * MIB;
 
 /// Every setting of a node, in the order of the documentation.
 pub(crate) const SETTINGS: &[Setting] = &[
@@ -434,6 +438,18 @@ pub(crate) const SETTINGS: &[Setting] = &[
         |c, v| value::number(v, 1, 1_000_000).map(|n| c.requests_in_flight_max = n as usize),
     ),
     setting(
+        "memory_bytes",
+        Some("auto"),
+        "`auto`, or 256MiB or more",
+        "Memory that the node may use. `auto` is the limit of its container or service, or else the \
+         machine's memory. Below 4GiB, the defaults of caches and budgets shrink in proportion.",
+        |c, v| {
+            let is_auto = v.trim().eq_ignore_ascii_case("auto");
+            let bytes = (!is_auto).then(|| sized(v, MEMORY_BYTES_MIN, u64::MAX));
+            bytes.transpose().map(|bytes| c.memory_bytes = bytes)
+        },
+    ),
+    setting(
         "request_memory_bytes",
         Some("256MiB"),
         "4MiB to 64GiB",
@@ -672,7 +688,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "job_slots",
         Some("0"),
         "0 to 1024",
-        "Maximum number of concurrent job tasks. 0 means one per core.",
+        "Maximum number of concurrent job tasks. 0 means one per core. By default they \
+         get at most a quarter of `memory_bytes`.",
         |c, v| value::number(v, 0, 1024).map(|n| c.job_slots = n as usize),
     ),
     setting(

@@ -69,7 +69,8 @@ fn member_without_ports_listens_on_all_addresses() {
         [config.listen, config.peer_listen, config.http_listen].join(" ")
     };
     let loopback = "127.0.0.1:7400 127.0.0.1:7401 127.0.0.1:7402";
-    assert_eq!(listens(&["--bootstrap=1=a,2=b"]), "0.0.0.0:7400 0.0.0.0:7401 0.0.0.0:7402");
+    assert_eq!(listens(&["--bootstrap=1=a,2=b"]), "[::]:7400 [::]:7401 [::]:7402");
+    assert_eq!(listens(&["--bootstrap=1=10.0.0.1"]), "0.0.0.0:7400 0.0.0.0:7401 0.0.0.0:7402");
     let flags = ["--bootstrap=1=[fd00::1]", "--http-listen=:7402"];
     assert_eq!(listens(&flags), "[::]:7400 [::]:7401 127.0.0.1:7402");
     assert_eq!(listens(&["--bootstrap=1=a:7400/7401/7402,2=b"]), loopback);

@@ -464,6 +464,10 @@ pub(super) fn ctx(
         marks_to_sweep: Default::default(),
         in_sync: Default::default(),
         engine,
+        changed_bootstrap: match config.bootstrap.cluster_id(&config.cluster_name) == cluster {
+            true => Vec::new(),
+            false => config.bootstrap.members.iter().map(|it| it.node).collect(),
+        },
         data_folder: config.data.clone(),
         catch_up_queue: Default::default(),
         log_keep_bytes: config.wal_keep_bytes,

@@ -64,6 +64,8 @@ pub struct NodeContext {
     pub(super) in_sync: InSyncRequests,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
+    /// The nodes in the setting `bootstrap`, if the cluster was not founded with that list.
+    pub(super) changed_bootstrap: Vec<NodeId>,
     pub(super) data_folder: std::path::PathBuf,
     pub(super) damaged_shards: std::sync::Mutex<atoll_node::DamagedShards>,
     pub(super) catch_up_queue: std::sync::Mutex<atoll_node::CatchUpQueue>,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_transport::budget::{Budget, Fraction, Held, Holder, Share};
+use atoll_transport::memory;
 use prometheus_client::metrics::counter::Counter;
 
 /// Requests up to this size are a kind of their own, so that large ones don't block reads and
@@ -39,6 +40,9 @@ pub struct RequestBudget {
     /// What NATS messages may have of the common half while they arrive.
     nats_part: Arc<Budget>,
     common: Arc<Budget>,
+    /// Streams, and calls that wait for other clients. They would use up any other kind, so they
+    /// have a quarter of the node's memory.
+    open_calls: Arc<Budget>,
     message_bytes_max: usize,
     rejected: Counter,
 }
@@ -61,6 +65,12 @@ impl RequestBudget {
     /// A message that has reserved its bytes must arrive within this time.
     pub const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
+    /// What a running call of gRPC or JSON takes beside its message: its headers, its task, and the
+    /// state of its retries.
+    pub const CALL_BYTES: usize = 8 << 10;
+    /// A stream also has buffers for both directions, and further tasks.
+    pub const STREAM_BYTES: usize = 32 << 10;
+
     /// Creates a budget of `bytes_max`, which counts its refusals in `rejected`.
     pub fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
         let part = || Arc::new(Budget::with_fraction(bytes_max / 16 * 7, Fraction::Half));
@@ -70,6 +80,7 @@ impl RequestBudget {
             small: kind(),
             nats_part: part(),
             common: Arc::new(Budget::new(bytes_max / 2)),
+            open_calls: Arc::new(Budget::new((memory::bytes() / 4) as usize)),
             message_bytes_max,
             rejected,
         }
@@ -99,6 +110,27 @@ impl RequestBudget {
         }
         self.take_common(&kind.part, bytes, caller, keyspace())
             .map_err(|it| self.refusal(bytes, it))
+    }
+
+    /// Counts a stream, or a call that waits for another client.
+    ///
+    /// # Errors
+    /// `Overloaded` if the caller has its share of such calls.
+    pub fn open_call(&self, caller: Holder, bytes: usize) -> Result<Held, Failure> {
+        if caller == Holder::Rest {
+            // Clients must not keep the sessions of other nodes out.
+            return Ok(Held::new(self.open_calls.clone(), bytes));
+        }
+        self.open_calls.take(caller, None, bytes).map_err(|share| {
+            self.rejected.inc();
+            let text = format!(
+                "call refused: the open calls and streams of its {} have {} bytes, which is their \
+                 share of the node's memory",
+                share.holder.kind(),
+                share.own
+            );
+            Failure::new(Code::Overloaded, text)
+        })
     }
 
     /// Waits until the bytes of a NATS message can be reserved. Cancel safe: yes.

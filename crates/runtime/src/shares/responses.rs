@@ -9,15 +9,16 @@
 //! that reads always frees memory. Refused events and deliveries are read again from their shard.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Retry};
 use atoll_cluster::{ResponseBody, ShardResponse};
 use atoll_transport::budget::{Budget, Held, Holder, Share};
+use atoll_transport::memory::scaled;
 use bytes::Bytes;
 
-/// The limit of all responses.
+/// The limit of all responses. Like the other totals here, it shrinks with the node's memory.
 const BYTES_MAX: usize = 384 << 20;
 /// Up to this total, responses count for no holder, so that a node with little load takes no lock.
 const PLENTIFUL_BYTES: usize = 24 << 20;
@@ -44,7 +45,7 @@ const CALLER_BYTES_MAX: usize = 32 << 20;
 /// The same for the events in the queue of a node's gateways, which count them once they have them.
 const GATEWAY_EVENT_BYTES_MAX: usize = 64 << 20;
 
-static RESPONSES: Budget = Budget::new(BYTES_MAX);
+static RESPONSES: LazyLock<Budget> = LazyLock::new(|| Budget::new(scaled(BYTES_MAX)));
 
 /// Bytes of responses, which count until this is dropped.
 #[derive(Debug, Default)]
@@ -85,12 +86,12 @@ impl ResponseMemory {
     /// Whether so much is held that a caller may have reached its share.
     #[must_use]
     pub fn is_scarce() -> bool {
-        RESPONSES.total() >= SCARCE_BYTES
+        RESPONSES.total() >= scaled(SCARCE_BYTES)
     }
 
     /// Whether so little is held that these bytes would count for no holder.
     pub(crate) fn is_plentiful(bytes: usize) -> bool {
-        RESPONSES.total() + bytes <= PLENTIFUL_BYTES
+        RESPONSES.total() + bytes <= scaled(PLENTIFUL_BYTES)
     }
 
     /// Checks a response of many pages that has grown to this size, and does not count yet.
@@ -140,13 +141,13 @@ impl ResponseMemory {
         };
         match body {
             ResponseBody::Watch(_) if recipient.caller == Holder::Rest => {
-                check_queue(&caller.event_bytes, GATEWAY_EVENT_BYTES_MAX)?;
+                check_queue(&caller.event_bytes, scaled(GATEWAY_EVENT_BYTES_MAX))?;
                 caller.event_bytes.fetch_add(bytes, Relaxed);
                 self.event_bytes += bytes;
                 return Ok(());
             }
             ResponseBody::Watch(_) | ResponseBody::Command(_) => {}
-            _ => check_queue(&caller.bytes, CALLER_BYTES_MAX)?,
+            _ => check_queue(&caller.bytes, scaled(CALLER_BYTES_MAX))?,
         }
         recipient.refusal(body).map_or(Ok(()), Err)?;
         self.add(bytes, recipient);
@@ -183,7 +184,7 @@ impl ResponseMemory {
                 held.resize(held.amount() + bytes);
                 held
             }
-            None => self.held.insert(Held::new(&RESPONSES, bytes)),
+            None => self.held.insert(Held::new(&*RESPONSES, bytes)),
         };
         if !held.has_holder() && !Self::is_plentiful(0) {
             for holder in recipient.callers().chain(recipient.keyspace) {
@@ -218,11 +219,13 @@ impl Recipient {
         if !ResponseMemory::is_scarce() {
             return None;
         }
-        if matches!(body, ResponseBody::Command(_)) && RESPONSES.total() < REPLIES_SCARCE_BYTES {
+        if matches!(body, ResponseBody::Command(_))
+            && RESPONSES.total() < scaled(REPLIES_SCARCE_BYTES)
+        {
             return None;
         }
         let holder = self.check(body.size() as usize).err()?;
-        Some(failure(body, RESPONSES.total(), BYTES_MAX, holder))
+        Some(failure(body, RESPONSES.total(), scaled(BYTES_MAX), holder))
     }
 
     /// Whether a read of this size would be admitted.
@@ -236,7 +239,7 @@ impl Recipient {
         if of_stream < READ_AHEAD_BYTES_MIN {
             return true;
         }
-        let free = BYTES_MAX.saturating_sub(RESPONSES.total());
+        let free = scaled(BYTES_MAX).saturating_sub(RESPONSES.total());
         of_stream < free / 128 && !self.callers().any(has_its_share)
     }
 

@@ -19,7 +19,6 @@ use atoll_wire::v1 as pb;
 use futures_util::StreamExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
 use crate::auth::grpc::Caller;
@@ -386,9 +385,7 @@ async fn use_other_keyspace(nodes: &Nodes) -> Result<(), Failure> {
 /// Starts a node on which both users may use the keyspaces. Returns it with a client of `root`.
 async fn start_node(settings: &[&str], keyspaces: &[&str], for_nats: &str) -> (Nodes, Client) {
     let mut nodes = Nodes::start_prepared(Cluster::prepare(1, settings)).await;
-    let memory = Rlimit { current: Some(1 << 30), maximum: None };
-    let process = Pid::from_raw(nodes.cluster.node(1).id() as i32);
-    prlimit(process, Resource::Data, memory).expect("a limit");
+    nodes.cluster.node(1).limit_memory(1 << 30);
     let root = enable(&nodes.cluster).await;
     std::fs::write(nodes.cluster.folder().join("pw"), PASSWORD).expect("a file");
     // Together, because each waits for an election.

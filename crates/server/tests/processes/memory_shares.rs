@@ -11,7 +11,6 @@ use bytes::Bytes;
 use h2::RecvStream;
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message as _;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 use tokio::net::TcpStream;
 use tonic::Status;
@@ -311,8 +310,7 @@ async fn unread_watches_pause_and_continue_when_they_are_read() {
     const PUTS: usize = 8;
     const VALUE_BYTES: usize = 1 << 20;
     let mut cluster = Cluster::start(1, &[]).await;
-    let limit = Rlimit { current: Some(1 << 30), maximum: None };
-    prlimit(Pid::from_raw(cluster.node(1).id() as i32), Resource::Data, limit).expect("a limit");
+    cluster.node(1).limit_memory(1 << 30);
 
     // Each stream would keep two encoded events, which is over 1 GiB in all.
     let connection = Stalled::with_window(&cluster, 16 << 10).await;

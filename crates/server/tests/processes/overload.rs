@@ -7,7 +7,6 @@ use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1::PutRequest;
 use bytes::Bytes;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tokio::task::JoinSet;
 
 use crate::harness::{Cluster, eventually};
@@ -17,8 +16,7 @@ const LONG: Duration = Duration::from_secs(120);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_puts_are_refused_before_memory_runs_out() {
     let mut cluster = Cluster::start(1, &[]).await;
-    let limit = Rlimit { current: Some(1 << 30), maximum: None };
-    prlimit(Pid::from_raw(cluster.node(1).id() as i32), Resource::Data, limit).expect("a limit");
+    cluster.node(1).limit_memory(1 << 30);
     let value = Bytes::from(vec![7; 4 << 20]);
     for connections in [1, 300] {
         let (address, mut clients) = (format!("http://{}", cluster.client_address(1)), Vec::new());

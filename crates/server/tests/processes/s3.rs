@@ -6,10 +6,13 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use atoll_client::{Client, KeyValue, Keys, NewMessage, Revision, StreamOptions};
+use atoll_job::{ObjectOutput, Progress};
 use serde_json::Value;
 
 use crate::backup::noise;
-use crate::harness::{Cluster, Process, Seaweed, Signal, done, eventually, sized};
+use crate::harness::{
+    Cluster, Process, Seaweed, Signal, done, eventually, is_second_run, run_again, sized,
+};
 
 const LONG: Duration = Duration::from_secs(180);
 const WRONG_KEY: (&str, &str) = ("AWS_SECRET_ACCESS_KEY", "wrong");
@@ -248,4 +251,33 @@ async fn orders_at(client: &Client, manifest: &str) -> Vec<KeyValue> {
         pairs.extend(scan.collect().await.expect("a scan"));
     }
     pairs
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_upload_of_an_earlier_attempt_replaces_no_part() {
+    if !is_second_run() {
+        // The client of S3 reads its process's variables.
+        let Some(s3) = Seaweed::start().await else { return };
+        let mut command = std::process::Command::new("env");
+        command.env_clear().envs(s3.variables());
+        return run_again(command, "s3::late_upload_of_an_earlier_attempt_replaces_no_part");
+    }
+    let (store, progress) = (atoll_s3::store(), Progress::default());
+    // The larger part takes several requests.
+    for (folder, bytes) in [("s3://lake/small", 5), ("s3://lake/large", 9 << 20)] {
+        let output = ObjectOutput::new(&*store, folder);
+        let upload = |attempt: u8, meanwhile: &dyn Fn()| {
+            let confirm = || {
+                meanwhile();
+                Ok(())
+            };
+            output.upload_if_newest(0, &vec![attempt; bytes][..], &progress, confirm)
+        };
+        // The part is new at first, and then there is one to replace.
+        for attempt in [1, 3] {
+            upload(attempt, &|| upload(attempt + 1, &|| ()).unwrap()).unwrap_err();
+            let part = store.get(&format!("{folder}/part-00000")).unwrap().unwrap();
+            assert!(part == vec![attempt + 1; bytes], "{folder} has attempt {}", part[0]);
+        }
+    }
 }

@@ -19,7 +19,7 @@ use anyhow::{Context, bail};
 use atoll_base::{Feature, NodeId};
 use atoll_client::{Client, Options};
 use atoll_cluster::catalog::region::Region;
-use atoll_runtime::config::{self, Bootstrap, Member, NodeConfig};
+use atoll_runtime::config::{self, Bootstrap, MEMORY_BYTES_MIN, Member, NodeConfig};
 use atoll_runtime::driver::NetworkThreads;
 use atoll_runtime::spawn::{Scope, spawn};
 use atoll_text::{note, show};
@@ -31,8 +31,8 @@ use self::proxy::Network;
 use self::supervisor::Supervisor;
 use self::topology::{RoundTrip, Topology};
 use crate::instance::{Instance, Listeners};
-use crate::open_files;
 use crate::serve::{StopSignals, start_logging};
+use crate::{memory, open_files};
 
 /// Timeout for the first successful request.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -281,6 +281,9 @@ async fn start_all(
             place_in_region(network, &mut config, &mut listeners).await?;
         }
         open_files::fit(&mut config, open_files, u64::from(count));
+        let memory_bytes = (memory::of(&config) / u64::from(count)).max(MEMORY_BYTES_MIN);
+        memory::fit(&mut config, memory_bytes)?;
+        atoll_transport::memory::set(memory_bytes);
         config.bootstrap = Bootstrap { members: members.clone() };
         "dev".clone_into(&mut config.cluster_name);
         let id = config.node_id;

@@ -65,7 +65,7 @@ pub(crate) async fn serve(
 
 /// One connection, encrypted if there are certificates.
 async fn begin(stream: TcpStream, tls: Option<Tls>, router: Router, stop: watch::Receiver<bool>) {
-    let address = stream.peer_addr().ok();
+    let address = stream.peer_addr().ok().map(atoll_transport::canonical);
     let router = |identity| router.layer(axum::Extension(HttpPeer { address, identity }));
     let tls = match tls {
         Some(tls)

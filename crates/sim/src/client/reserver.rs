@@ -40,7 +40,12 @@ impl Reserver {
             }
         };
         let duration = Duration::from_millis(seniority.number % 1_500);
-        let reservation = Reservation { seniority, attempt: None, keys, duration };
+        let read_only = ReservedKeys::default();
+        let mut reservation = Reservation { seniority, attempt: None, keys, read_only, duration };
+        // Every third transaction is that of a user who may only read.
+        if seniority.number.is_multiple_of(3) {
+            reservation.set_apart(&[]);
+        }
         let body = RequestBody::Reserve(Box::new(reservation));
         Some(RetryingCall::new(group.shard(ctx).shard, body, TIMEOUT))
     }

@@ -23,6 +23,7 @@ fn checkers_catch_injected_bugs() {
         (InjectedBug::SecondBranchUnchecked, "permissions"),
         (InjectedBug::QueueMemberPartlyAllowed, "permissions"),
         (InjectedBug::RevocationOutlived, "catalog"),
+        (InjectedBug::JoinOnlyReads, "catalog"),
     ] {
         let catch = |seed| run_catalog(seed, Some(bug)).err();
         let (_, violation) = crate::pinned::search(&format!("{bug:?}"), 300, catch);

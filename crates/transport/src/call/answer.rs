@@ -105,6 +105,7 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
             backlog_percent: health.backlog_percent,
             damaged_values: health.damaged_values,
             damaged_table: health.damaged_table.unwrap_or_default(),
+            only_in_bootstrap: health.only_in_bootstrap.iter().map(|node| node.0).collect(),
             out_of_connections: health.out_of_connections.iter().map(|node| node.0).collect(),
         }),
         ResponseBody::AsOf(found) => past::encode_revisions(*found),
@@ -193,20 +194,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::Check(check) => ResponseBody::Checked(check.holds),
         Body::Revision(at) => ResponseBody::Revision(Revision(at.revision)),
         Body::KeepHistory(at) => ResponseBody::HistoryKept { from: Revision(at.revision) },
-        Body::NodeHealth(health) => ResponseBody::NodeHealth(atoll_cluster::request::NodeHealth {
-            reached: health.reached.into_iter().map(atoll_base::NodeId).collect(),
-            not_ready: Some(health.not_ready).filter(|why| !why.is_empty()),
-            slow_disk: Some(health.slow_disk).filter(|text| !text.is_empty()),
-            hanging_disk: Some(health.hanging_disk).filter(|text| !text.is_empty()),
-            backlog_percent: health.backlog_percent,
-            damaged_values: health.damaged_values,
-            damaged_table: Some(health.damaged_table).filter(|text| !text.is_empty()),
-            out_of_connections: health
-                .out_of_connections
-                .into_iter()
-                .map(atoll_base::NodeId)
-                .collect(),
-        }),
+        Body::NodeHealth(health) => ResponseBody::NodeHealth(decode_health(health)),
         Body::AsOf(found) => past::decode_revisions(found),
         Body::KeyHistory(page) => past::decode_versions(page),
         Body::History(history) => ResponseBody::History(Box::new(decode_history(history))),
@@ -224,6 +212,22 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::Status(status) => ResponseBody::Status(decode_status(status)?),
         Body::Leaderless(response) => ResponseBody::Leaderless(decode_response(response)?),
     })
+}
+
+fn decode_health(wire: pb::NodeHealthResponse) -> atoll_cluster::request::NodeHealth {
+    let nodes = |ids: Vec<u64>| ids.into_iter().map(atoll_base::NodeId).collect();
+    let text = |text: String| Some(text).filter(|it| !it.is_empty());
+    atoll_cluster::request::NodeHealth {
+        reached: nodes(wire.reached),
+        not_ready: text(wire.not_ready),
+        slow_disk: text(wire.slow_disk),
+        hanging_disk: text(wire.hanging_disk),
+        backlog_percent: wire.backlog_percent,
+        damaged_values: wire.damaged_values,
+        damaged_table: text(wire.damaged_table),
+        only_in_bootstrap: nodes(wire.only_in_bootstrap),
+        out_of_connections: nodes(wire.out_of_connections),
+    }
 }
 
 /// Encodes a replica's status.

@@ -83,17 +83,19 @@ pub(super) fn encode_delay_writes(time: Duration) -> CallBody {
 
 pub(super) fn decode_reserve(wire: pb::ReserveRequest) -> RequestBody {
     let (client, sequence) = (ClientId(wire.attempt_client), Sequence(wire.attempt_sequence));
-    let ranges = wire.ranges.into_iter().map(|it| KeyRange { start: it.start, end: it.end });
+    let range = |pb::reserve_request::Range { start, end }| KeyRange { start, end };
+    let keys = |ranges: Vec<_>| ReservedKeys::new(ranges.into_iter().map(range).collect());
     RequestBody::Reserve(Box::new(Reservation {
         seniority: Seniority { began: Timestamp(wire.began_ms), number: wire.number },
         attempt: (sequence.0 > 0).then_some(TxnId { client, sequence }),
-        keys: ReservedKeys::new(ranges.collect()),
+        keys: keys(wire.ranges),
+        read_only: keys(wire.read_only),
         duration: Duration::from_millis(wire.duration_ms),
     }))
 }
 
 pub(super) fn encode_reserve(reservation: &Reservation) -> CallBody {
-    let Reservation { seniority, attempt, keys, duration } = reservation;
+    let Reservation { seniority, attempt, keys, read_only, duration } = reservation;
     let range = |KeyRange { start, end }| pb::reserve_request::Range { start, end };
     CallBody::Reserve(pb::ReserveRequest {
         began_ms: seniority.began.0,
@@ -101,6 +103,7 @@ pub(super) fn encode_reserve(reservation: &Reservation) -> CallBody {
         attempt_client: attempt.map_or(0, |it| it.client.0),
         attempt_sequence: attempt.map_or(0, |it| it.sequence.0),
         ranges: keys.ranges().iter().cloned().map(range).collect(),
+        read_only: read_only.ranges().iter().cloned().map(range).collect(),
         duration_ms: duration.as_millis().try_into().unwrap_or(u64::MAX),
     })
 }

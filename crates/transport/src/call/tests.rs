@@ -155,6 +155,7 @@ fn bodies() -> Vec<RequestBody> {
             seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },
             attempt: Some(atoll_api::TxnId { client: ClientId(7), sequence: Sequence(8) }),
             keys: ReservedKeys::new(vec![atoll_api::KeyRange { start: "a".into(), end: None }]),
+            read_only: ReservedKeys::new(vec![atoll_api::KeyRange::ALL]),
             duration: Duration::from_millis(2_400),
         })),
     ]

@@ -8,7 +8,7 @@ use atoll_wire::peer_v1::FoundingRequest;
 use tonic::Status;
 
 use super::Identity;
-use crate::connect::connect;
+use crate::connect::{connect, root_cause};
 use crate::limits::WireLimits;
 use crate::stub::peer_v1::peer_client::PeerClient;
 use crate::tls::Tls;
@@ -27,7 +27,7 @@ pub async fn ask_founding(
     tls: Option<&Tls>,
     timeout: Duration,
 ) -> Result<bool, Status> {
-    let unreachable = |e: tonic::transport::Error| Status::unavailable(e.to_string());
+    let unreachable = |e: tonic::transport::Error| Status::unavailable(root_cause(&e));
     let endpoint = WireLimits::default().endpoint(address).map_err(unreachable)?.timeout(timeout);
     let channel = connect(&endpoint, tls).await.map_err(unreachable)?;
     let request = FoundingRequest { cluster: identity.cluster, from: identity.node.0 };

@@ -10,7 +10,6 @@ use atoll_base::{Backoff, ClusterFormat, NodeId};
 use atoll_replica::PeerMessage;
 use atoll_wire::peer_v1::{Hello, PeerFrame};
 use bytes::{Bytes, BytesMut};
-use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -26,6 +25,7 @@ use super::stats::{LinkStats, add};
 use super::subjects::{SubjectLink, SubjectSink};
 use super::{Identity, LinkSettings, PeerSink};
 use crate::accept::LINK;
+use crate::resolve::connect_tcp;
 use crate::shared_stream::SharedStream;
 use crate::tls::Tls;
 
@@ -515,25 +515,13 @@ impl Owner {
     }
 }
 
-/// Tries the resolved addresses in order, each with a share of the timeout.
 async fn connect(
     address: &str,
     tls: Option<&Tls>,
     time_limit: Duration,
 ) -> io::Result<SharedStream> {
-    let addresses: Vec<_> = timeout(time_limit, lookup_host(address)).await??.collect();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-    for one in &addresses {
-        let connects = timeout(time_limit / addresses.len() as u32, TcpStream::connect(one));
-        match connects.await.map_err(io::Error::from).flatten() {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                return timeout(time_limit, SharedStream::to_node(stream, tls)).await?;
-            }
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
+    let stream = connect_tcp(address, time_limit).await?;
+    timeout(time_limit, SharedStream::to_node(stream, tls)).await?
 }
 
 /// Reads the peer's keepalives and reports them to the callback. Returns why the connection ended,

@@ -18,7 +18,7 @@ use atoll_client::link::{Credentials, RemoteLinks};
 use atoll_client::{Client, ClientBuilder, Options};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, RequestBody, plan};
-use atoll_transport::limits::{ANY_CLUSTER, CLUSTER};
+use atoll_transport::limits::{ANY_CLUSTER, CLUSTER, NODE};
 use atoll_transport::link::MEMBER_METADATA;
 use axum::http::{HeaderMap, HeaderValue};
 
@@ -79,6 +79,14 @@ impl NodeContext {
         let stored = Some(self.founding()).filter(|it| it.is_id());
         let id = stored.or_else(|| self.catalog.with(Catalog::founding)).filter(|it| it.is_id())?;
         Some(id.0.into())
+    }
+
+    /// Refuses a call that is meant for another node.
+    pub fn check_node(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        let meant = headers.get(NODE).and_then(|it| it.to_str().ok()?.parse().ok()).map(NodeId);
+        let Some(meant) = meant.filter(|it| *it != self.node) else { return Ok(()) };
+        let text = format!("call refused: the address of node {meant} leads to node {}", self.node);
+        Err(Failure::new(Code::Unreachable, text))
     }
 
     /// Refuses a call from a client that has met another cluster before.

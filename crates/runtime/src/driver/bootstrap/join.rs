@@ -12,6 +12,8 @@ use crate::config::NodeConfig;
 
 /// How long a node waits for a cluster that responds but has no leader or no catalog yet.
 const WAIT_MAX: Duration = Duration::from_secs(300);
+/// The pause after a write that the cluster could not take.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a node can't join.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +46,31 @@ pub(crate) async fn cluster_to_join(
     let unreachable = |source| JoinError::Unreachable { join: config.join.join(","), source };
     let client = Client::builder().addresses(&config.join).tls(config.tls.clone()).as_node();
     let client = client.start().map_err(unreachable)?;
-    let catalog = await_catalog(&client).await.map_err(unreachable)?;
+    let end = Instant::now() + WAIT_MAX;
+    loop {
+        let catalog = await_catalog(&client, end).await.map_err(unreachable)?;
+        let (cluster, founding) = check_catalog(config, &catalog)?;
+        // In the node's record, the revision follows the founding id.
+        if !catalog.format().has(Feature::JoinRevisions) || !founding.is_id() {
+            return Ok((cluster, founding, Revision::ZERO));
+        }
+        match client.begin_join(config.node_id).await {
+            Ok(join_revision) => return Ok((cluster, founding, join_revision)),
+            // The next catalog names the node that has taken the id.
+            Err(failure) if failure.code == Code::AlreadyExists => {}
+            Err(failure) if failure.code == Code::PermissionDenied || Instant::now() >= end => {
+                return Err(unreachable(failure));
+            }
+            Err(failure) => {
+                tracing::warn!(%failure, "waiting for the cluster to join");
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Checks that this node may join. Returns the ids of the cluster.
+fn check_catalog(config: &NodeConfig, catalog: &Catalog) -> Result<(u64, Founding), JoinError> {
     let format = catalog.format();
     if format > ClusterFormat::NEWEST {
         return Err(JoinError::TooNew { format });
@@ -54,20 +80,15 @@ pub(crate) async fn cluster_to_join(
         return Err(JoinError::Taken { node, address });
     }
     let is_admitted = catalog.balance().admitted().any(|it| it == config.node_id);
-    if config.tls.is_none() && needs_admission(&catalog) && !is_admitted {
+    if config.tls.is_none() && needs_admission(catalog) && !is_admitted {
         return Err(JoinError::NotAdmitted { node: config.node_id });
     }
     let cluster = catalog.cluster().map(|c| c.cluster_id).zip(catalog.founding());
-    let (cluster, founding) = cluster.expect("a client that is connected knows the cluster");
-    // In the node's record, the revision follows the founding id.
-    let can_record = format.has(Feature::JoinRevisions) && founding.is_id();
-    let join_revision = if can_record { catalog.revision() } else { Revision::ZERO };
-    Ok((cluster, founding, join_revision))
+    Ok(cluster.expect("a client that is connected knows the cluster"))
 }
 
 /// Each attempt lasts for the client's timeout.
-async fn await_catalog(client: &Client) -> Result<Catalog, Failure> {
-    let end = Instant::now() + WAIT_MAX;
+async fn await_catalog(client: &Client, end: Instant) -> Result<Catalog, Failure> {
     loop {
         let read = match client.ready().await {
             Ok(()) => client.newest_catalog().await,

@@ -138,7 +138,9 @@ impl NodeContext {
     fn node_health(&self) -> NodeHealth {
         let faults = self.health.current().borrow().faults.clone();
         let full = faults.into_iter().filter(|(_, it)| it.is_out_of_connections);
+        let is_unknown = |node: &NodeId| self.catalog.with(|it| it.node(*node).is_none());
         NodeHealth {
+            only_in_bootstrap: self.changed_bootstrap.iter().copied().filter(is_unknown).collect(),
             reached: self.reached_peers(),
             not_ready: self.why_not_ready(),
             slow_disk: self.health.describe(Fault::SlowDisk),

@@ -16,6 +16,7 @@ use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::quota::is_delete_marker;
 use atoll_cluster::subjects::{Headers, Message, SUBJECT_BYTES_MAX};
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use atoll_transport::memory::scaled;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::json;
@@ -72,7 +73,7 @@ struct QueuedBytes(Arc<Budget>);
 
 impl Default for QueuedBytes {
     fn default() -> Self {
-        Self(Arc::new(Budget::new(NODE_BYTES_MAX)))
+        Self(Arc::new(Budget::new(scaled(NODE_BYTES_MAX))))
     }
 }
 
@@ -214,7 +215,7 @@ impl Feed {
             return Err(Failure::new(Code::NotFound, "the stream no longer takes this subject"));
         }
         let share = queue.bytes.share();
-        let limit = share.limit().min(KEYSPACE_BYTES_MAX);
+        let limit = share.limit().min(scaled(KEYSPACE_BYTES_MAX));
         if share.own + bytes > limit {
             let (waiting, keyspace) = (share.own, &self.name.0);
             let text =
@@ -227,13 +228,13 @@ impl Feed {
         let queued_bytes = queue.bytes.amount() + bytes;
         queue.bytes.resize(queued_bytes);
         queue.messages.push_back(queued);
-        Ok(queued_bytes >= QUEUE_BYTES_HIGH)
+        Ok(queued_bytes >= scaled(QUEUE_BYTES_HIGH))
     }
 
     pub(super) async fn has_space(&self) {
         loop {
             let drained = self.drained.notified();
-            if lock(&self.queue).bytes.amount() < QUEUE_BYTES_HIGH {
+            if lock(&self.queue).bytes.amount() < scaled(QUEUE_BYTES_HIGH) {
                 return;
             }
             drained.await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::subjects::{Interest, SubscriptionId};
+use atoll_transport::memory::scaled;
 
 use crate::shares::{Budget, Held, Holder};
 
@@ -21,7 +22,7 @@ pub(super) struct SubscriptionMemory {
 
 impl Default for SubscriptionMemory {
     fn default() -> Self {
-        Self { bytes: Arc::new(Budget::new(BYTES_MAX)), by_id: BTreeMap::new() }
+        Self { bytes: Arc::new(Budget::new(scaled(BYTES_MAX))), by_id: BTreeMap::new() }
     }
 }
 
@@ -39,7 +40,7 @@ impl SubscriptionMemory {
         self.bytes.take(Holder::user(user), None, bytes).map_err(|share| {
             let (owner, used, limit) = match user {
                 Some(name) => (format!("user {name}"), share.own, share.limit()),
-                None => ("all clients".to_owned(), self.bytes.total(), BYTES_MAX),
+                None => ("all clients".to_owned(), self.bytes.total(), scaled(BYTES_MAX)),
             };
             let text = format!(
                 "subscription refused: the subscriptions of {owner} have {used} bytes on this \

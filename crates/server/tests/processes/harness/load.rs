@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use atoll_base::{Rng, Time};
 use atoll_client::{
-    Client, EventKind, Failure, Happened, Keys, Keyspace, KeyspaceInfo, Revision, ShardId, when,
+    Client, EventKind, Failure, Happened, Keys, Keyspace, KeyspaceInfo, Options, Revision, ShardId,
+    when,
 };
 use atoll_sim::check::effects::{Effect, FinalState};
 use atoll_sim::check::{effects, linear, order};
@@ -52,7 +53,7 @@ impl Load {
     pub(crate) async fn start(cluster: &Cluster, clients: u32) -> Self {
         let client = cluster.client(Duration::from_secs(20)).await;
         let (keyspace, info) = cluster.keyspace(&client, "load", &SPLITS).await;
-        Self::start_in(cluster, clients, keyspace, info).await
+        Self::start_in(&cluster.endpoints(), clients, keyspace, info).await
     }
 
     /// The same in a primary-backup keyspace with two replicas, either of which may serve alone.
@@ -64,11 +65,12 @@ impl Load {
         spec.split_keys = SPLITS.map(Into::into).to_vec();
         let info = client.create_keyspace_with_min_in_sync(&spec, 1).await;
         let info = info.expect("the keyspace is created");
-        Self::start_in(cluster, clients, client.keyspace("load"), info).await
+        Self::start_in(&cluster.endpoints(), clients, client.keyspace("load"), info).await
     }
 
-    async fn start_in(
-        cluster: &Cluster,
+    /// Runs in the keyspace `load`, which exists, with clients of these endpoints.
+    pub(crate) async fn start_in(
+        endpoints: &str,
         clients: u32,
         keyspace: Keyspace,
         info: KeyspaceInfo,
@@ -85,7 +87,9 @@ impl Load {
         let mut keyspace = shared.keyspace.clone();
         for number in 0..clients {
             if number % TASKS_PER_CLIENT == 0 {
-                keyspace = cluster.client(Duration::from_secs(20)).await.keyspace("load");
+                let options = Options { timeout: Duration::from_secs(20), ..Options::default() };
+                let client = Client::builder().addresses(endpoints.split(',')).options(options);
+                keyspace = client.connect().await.expect("the cluster is there").keyspace("load");
             }
             let keyspace = match number % 4 {
                 0 => keyspace.clone().with_timeout(Duration::from_millis(700)),

@@ -9,6 +9,7 @@ mod ports;
 mod process;
 mod process_group;
 mod seaweed;
+mod second_run;
 mod wait;
 
 pub(crate) use cluster::{Cluster, done, leader, replicas};
@@ -17,9 +18,10 @@ pub(crate) use host_faults::HostFaults;
 pub(crate) use http::{http_json, post_json};
 pub(crate) use load::Load;
 pub(crate) use ports::Ports;
-pub(crate) use process::{Process, Signal, command, http_get, resident_bytes};
+pub(crate) use process::{BINARY, Process, Signal, command, http_get, resident_bytes};
 pub(crate) use process_group::ProcessGroup;
 pub(crate) use seaweed::Seaweed;
+pub(crate) use second_run::{is_second_run, run_again};
 pub(crate) use wait::{eventually, within};
 
 /// The size of a test: `quick` by default, `full` when `ATOLL_TEST_FULL` is 1.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::wait::eventually;
 
 /// The binary under test.
-const BINARY: &str = env!("CARGO_BIN_EXE_atoll");
+pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_atoll");
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Signal {
@@ -132,6 +132,18 @@ impl Process {
     /// Bytes of memory that it has in use.
     pub(crate) fn resident_bytes(&self) -> u64 {
         resident_bytes(&self.id().to_string())
+    }
+
+    /// Makes its allocations fail beyond so many bytes. Only Linux can limit a running process.
+    pub(crate) fn limit_memory(&self, bytes: u64) {
+        #[cfg(target_os = "linux")]
+        {
+            use rustix::process::{Pid, Resource, Rlimit, prlimit};
+            let limit = Rlimit { current: Some(bytes), maximum: None };
+            prlimit(Some(Pid::from_child(&self.child)), Resource::Data, limit).expect("a limit");
+        }
+        #[cfg(not(target_os = "linux"))]
+        super::not_checked(&format!("a limit of {bytes} bytes of memory needs Linux"));
     }
 
     /// How many files and sockets it has open.

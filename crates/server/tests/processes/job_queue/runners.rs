@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use atoll_api::KeyEnd;
 use atoll_client::{
-    Action, AuthChange, Code, Increment, KeyspaceSpec, Permission, Protocol, QueuedJobState,
-    RunningJob, Stream, Transaction,
+    Action, AuthChange, Code, Increment, KeyspaceSpec, NewMessage, Permission, Protocol,
+    QueuedJobState, RunningJob, Stream, Transaction,
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
 use super::{LONG, SECOND, queue};
 use crate::auth::{enable, log_in};
-use crate::harness::{Cluster, eventually, leader, within};
+use crate::harness::{Cluster, done, eventually, leader, within};
 
 async fn emptied(stream: &Stream) {
     eventually("the stream is empty", 2 * LONG, async || match stream.status().await {
@@ -152,4 +152,21 @@ async fn read_between_leaderless_writes_needs_its_permission() {
     let (_, _, read, last) = tokio::join!(biased; put(), put(), keys.get("k"), put());
     last.unwrap();
     assert_eq!(read.unwrap_err().code, Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_who_works_on_partitions_leaves_no_refusal_in_the_audit_log() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["stream", "create", "app/jobs", "--work", "--partitions=2"]).await;
+    enable(&cluster).await;
+    let app = log_in(&cluster, "app").await;
+    let stream = app.keyspace("default").stream("app/jobs");
+    stream.publish_all(vec![NewMessage::default(); 4]).await.unwrap();
+    let runner = stream.work(async |_: RunningJob| Ok(())).start().await.unwrap();
+    emptied(&stream).await;
+    runner.stop(LONG).await;
+    app.close().await;
+    let said = cluster.node(1).said();
+    let is_refusal = |line: &&str| line.contains("atoll_audit") && line.contains("reason=");
+    assert_eq!(said.lines().find(is_refusal), None);
 }

@@ -17,8 +17,7 @@ const KEYSPACES: [&str; 2] = ["default", "etcd"];
 /// A node with 1 GiB, and versions of `app/k` in two keyspaces, which `app` and `guest` may read.
 async fn start(versions: usize) -> (Cluster, Client) {
     let mut cluster = Cluster::start(1, &[]).await;
-    let limit = Rlimit { current: Some(1 << 30), maximum: None };
-    prlimit(Pid::from_raw(cluster.node(1).id() as i32), Resource::Data, limit).expect("a limit");
+    cluster.node(1).limit_memory(1 << 30);
     // This creates the keyspace.
     assert!(has_succeeded(&replace(&Stalled::connect(&cluster).await, "other".into()).await));
     let root = enable(&cluster).await;

@@ -4,10 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use atoll_api::KeyRange;
+use atoll_base::Timestamp;
 use atoll_client::{Failure, Keys};
+use atoll_cluster::RequestBody;
+use atoll_cluster::reservation::{
+    RESERVED_FOR, RESERVED_FOR_MAX, Reservation, ReservedKeys, Seniority,
+};
 use tokio::task::JoinSet;
 
 use super::LONG;
+use crate::auth::{enable, log_in};
 use crate::harness::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,6 +81,47 @@ async fn slow_transaction_commits_among_quick_ones() {
     })
     .await;
     assert!(writers.try_join_next().is_none(), "a quick transaction has failed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_who_may_only_read_keeps_no_writer_out() {
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let (app, keys) = (log_in(&cluster, "app").await, root.keyspace("default"));
+    let shard = root.describe_keyspace("default").await.unwrap().shards[0].shard;
+    let reserve = async |number, prefixes: &[&str]| {
+        let range = |it: &&str| KeyRange {
+            start: format!("{it}/").into(),
+            end: Some(format!("{it}0").into()),
+        };
+        let reservation = Reservation {
+            seniority: Seniority { began: Timestamp(0), number },
+            attempt: None,
+            keys: ReservedKeys::new(prefixes.iter().map(range).collect()),
+            read_only: ReservedKeys::default(),
+            duration: RESERVED_FOR_MAX,
+        };
+        app.ask_leader(shard, RequestBody::Reserve(Box::new(reservation))).await
+    };
+    reserve(1, &["app", "shared"]).await.unwrap();
+    // However often the reader asks, the writer gets its turns.
+    let asks = async {
+        loop {
+            let _ = reserve(0, &["shared"]).await;
+        }
+    };
+    let writes = async {
+        let began = tokio::time::Instant::now();
+        while began.elapsed() < 2 * RESERVED_FOR {
+            keys.clone().with_timeout(RESERVED_FOR_MAX / 3).put("shared/sales", "1").await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = asks => {}
+        () = writes => {}
+    }
+    let quick = keys.with_timeout(RESERVED_FOR / 2);
+    assert!(quick.put("app/report", "").await.is_err(), "the keys that it may write stay reserved");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -132,7 +131,9 @@ impl Shared {
 /// This asks the process's own sockets. `/proc/net/tcp` also lists those of all other tests, and
 /// reading it for each connection would take longer than the nodes wait. It needs Linux 5.6, and the
 /// right to trace the process, which a parent usually has.
-fn has_connection(process: u32, from: SocketAddr, to: SocketAddr) -> bool {
+#[cfg(target_os = "linux")]
+pub(crate) fn has_connection(process: u32, from: SocketAddr, to: SocketAddr) -> bool {
+    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
     let id = Pid::from_raw(process as i32).expect("a process id is not zero");
     // Both fail once the process has ended.
     let Ok(handle) = pidfd_open(id, PidfdFlags::empty()) else { return false };
@@ -145,6 +146,11 @@ fn has_connection(process: u32, from: SocketAddr, to: SocketAddr) -> bool {
         Some((copy.local_addr().ok()?, copy.peer_addr().ok()?))
     };
     files.flatten().filter_map(ends).any(|ends| ends == (from, to))
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn has_connection(_: u32, _: SocketAddr, _: SocketAddr) -> bool {
+    panic!("faults of single links need Linux")
 }
 
 /// A connection whose dialler is no running node counts as one of `stranger`, or else is closed.

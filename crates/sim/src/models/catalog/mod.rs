@@ -8,6 +8,7 @@
 //! that moment. After each step, the decisions about a random user are checked (`permissions`).
 
 mod change;
+mod joins;
 mod permissions;
 mod reference;
 mod routes;
@@ -16,11 +17,10 @@ use std::collections::BTreeSet;
 
 use atoll_api::{Command, KeyEnd, KeyRange, KeyValue, Op, RangeQuery, Reply, TxnOp};
 use atoll_base::injected_bug::{InjectedBug, inject};
-use atoll_base::{Failure, Incarnation, NodeId, Rng, ShardId, Timestamp};
+use atoll_base::{Failure, NodeId, Rng, ShardId, Timestamp};
 use atoll_cluster::Catalog;
 use atoll_cluster::auth::{Level, Rights};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
-use atoll_cluster::catalog::{Founding, NodeRecord};
 use atoll_cluster::plan::{self, dropped};
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -51,7 +51,8 @@ pub fn run_catalog(seed: u64, injected_bug: Option<InjectedBug>) -> Result<usize
             .map_err(|what| Violation::new("catalog", what))?;
         world.check_user(&mut requests).map_err(|what| Violation::new("permissions", what))
     });
-    let mut joins = || world.check_joins(&mut rng).map_err(|what| Violation::new("catalog", what));
+    let mut joins =
+        || joins::check(&mut world, &mut rng).map_err(|what| Violation::new("catalog", what));
     let result = result.and_then(|()| joins());
     knobs::reset();
     inject(None);
@@ -237,29 +238,6 @@ impl World {
         let reference = Reference::of(&view);
         agree(&Reference::of(&self.catalog), &reference, || "the node's view".into())?;
         self.history.push((view, reference));
-        Ok(())
-    }
-
-    /// Two data folders begin to join with one id. The first to be recorded keeps the id, also when
-    /// it changes its address, and the other is refused.
-    fn check_joins(&mut self, rng: &mut Rng) -> Result<(), String> {
-        let (id, founding) = (NodeId(9), Founding::from_random(rng.next_u64()));
-        let (client_address, peer_address) = ("new:1".to_owned(), "new:2".to_owned());
-        let other = self.catalog.nodes().next().expect("the cluster has nodes").clone();
-        let incarnation = Incarnation(1);
-        let node = NodeRecord { id, client_address, peer_address, incarnation, ..other };
-        let (folders, mut first) = ([self.history[0].0.revision(), self.catalog.revision()], None);
-        for _ in 0..6 {
-            let (folder, nats) = (pick(rng, &folders), pick(rng, &["", "a:3", "other:3"]));
-            let record = node.clone().with_founding(founding).with_join_revision(folder);
-            let plan = plan::members::put_node(&self.catalog, &record.with_nats_address(nats));
-            let result = plan.and_then(|txn| txn.map_or(Ok(true), |txn| self.commit(&txn)));
-            let stored = self.catalog.node(id).filter(|_| result.is_ok());
-            let found = stored.map(|it| (it.join_revision(), it.nats_address(), it.founding()));
-            let is_first = *first.get_or_insert(folder) == folder;
-            let expected = is_first.then(|| (folder, nats.to_owned(), founding));
-            agree(&found, &expected, || format!("the join of the folder from {folder}"))?;
-        }
         Ok(())
     }
 
