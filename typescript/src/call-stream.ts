@@ -3,6 +3,9 @@
 // grpc-js needs far more time for a call than for a message. The calls of one turn of the event loop
 // share a message. A stream takes calls only after the node has answered an empty message, which
 // shows that all proxies on the way stream in both directions.
+//
+// To a proxy the stream is one request. Proxies limit the size and the duration of a request, and cut
+// it at that limit with all calls in progress. So a stream asks for a successor long before that.
 
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 
@@ -19,8 +22,18 @@ const OPEN_MS_MAX = 2000;
 /** Half of what a node accepts, which also counts the calls that were given up. */
 const CALLS_MAX = 512;
 const CALL_BYTES_MAX = 256 << 10;
-/** A node accepts 1 MiB, with the names of the methods. */
-const MESSAGE_BYTES_MAX = 896 << 10;
+/** nginx by default cuts a request after 1 MiB. That is also what a node accepts in one message. */
+const STREAM_BYTES_MAX = 1000 << 10;
+/** What a call adds to its request at most: the name of its method, its numbers, and its cancel. */
+const CALL_OVERHEAD_BYTES = 96;
+/** Traefik by default cuts a request after 60 s. Calls that wait need their time after this, too. */
+const STREAM_MS = 5000;
+/** nginx and HAProxy by default let a request have 64 KiB on the way. */
+const WINDOW_BYTES = 48 << 10;
+/** After a write has waited for its window, streams keep to `WINDOW_BYTES` for this time. */
+const NARROW_MS = 10_000;
+/** A write that has room in its window ends within so many turns of the event loop, however busy that is. */
+const WRITE_TURNS_MAX = 3;
 /** After a failure, the rest of a chain is sent again. */
 const CHAIN_CALLS_MAX = 128;
 
@@ -61,6 +74,7 @@ export interface SharedCall {
   isLast: boolean;
   readonly resolve: (response: Buffer) => void;
   readonly reject: (error: unknown) => void;
+  readonly bytes: number;
   readonly timeoutMs: number;
   readonly deadline: number;
   readonly stopListening: () => void;
@@ -69,11 +83,19 @@ export interface SharedCall {
 /** What a stream tells its endpoint. */
 export interface StreamOwner {
   onResponse(): void;
-  /** Whether calls that were sent alone wait for their responses. More calls may wait for those. */
+  /** Whether calls outside this stream wait for their responses. More calls may wait for those. */
   isBusy(): boolean;
   /** Returns the error of calls that have got no reply. */
   errorOf(status: Partial<grpc.StatusObject>, timeoutMs?: number): AtollError;
+  onOpen(stream: CallStream): void;
+  /** It needs a successor, and takes calls until that is open or its own room is used up. */
+  onDue(stream: CallStream): void;
+  /** It takes no further calls. */
+  onRetire(stream: CallStream): void;
+  /** It is retired, and its last call has ended. */
   onEnd(stream: CallStream): void;
+  /** The streams to a node share it, since they take the same way. */
+  readonly window: { narrowUntil: number };
 }
 
 export class CallStream {
@@ -81,20 +103,24 @@ export class CallStream {
   hasOpened = false;
   /** It has ended because it had no calls. */
   wasIdle = false;
-  /** When a call last succeeded, by `performance.now()`. */
+  /** When it opened or a call last succeeded, by `performance.now()`. */
   succeededAt = -Infinity;
   readonly #call: ReturnType<grpc.ChannelInterface["createCall"]>;
   readonly #owner: StreamOwner;
   readonly #awaited = new Map<number, SharedCall>();
   #unsent: CallsRequest = { calls: [], cancels: [] };
-  #unsentBytes = 0;
+  /** The bytes of all calls that it has taken. */
+  #bytes = 0;
+  #awaitedBytes = 0;
   #lastId = 0;
   /** The id of the last call that was written. */
   #sentId = 0;
   #isScheduled = false;
-  #isWriting = false;
+  /** The request that is being written. */
+  #writing: CallsRequest | undefined;
   #isRetired = false;
   #timer: NodeJS.Timeout;
+  readonly #ageTimer = setTimeout(() => this.#owner.onDue(this), STREAM_MS).unref();
   /** One timer serves the deadlines of all calls. It ends at the first of them, or earlier. */
   #expiry: { at: number; timer: NodeJS.Timeout } | undefined;
 
@@ -116,7 +142,9 @@ export class CallStream {
   accepts(bytes: number, after?: SharedCall): boolean {
     if (!this.hasOpened || this.#isRetired || this.#awaited.size >= CALLS_MAX) return false;
     if (this.#unsent.calls.length >= CALLS_MAX) return false;
-    if (bytes > CALL_BYTES_MAX || this.#unsentBytes + bytes > MESSAGE_BYTES_MAX) return false;
+    if (bytes > CALL_BYTES_MAX || this.#bytes + bytes + CALL_OVERHEAD_BYTES > STREAM_BYTES_MAX) return false;
+    // In a narrow window the call would delay all later ones. Alone, it has a window of its own.
+    if (this.#awaitedBytes + bytes > WINDOW_BYTES && performance.now() < this.#owner.window.narrowUntil) return false;
     return (
       !after || (after.stream === this && after.isLast && after.id > this.#sentId && after.depth < CHAIN_CALLS_MAX)
     );
@@ -129,7 +157,10 @@ export class CallStream {
     const call: UnaryCall = { id: BigInt(id), method, request, timeoutMs, after: BigInt(after?.id ?? 0) };
     if (after) after.isLast = false;
     this.#unsent.calls.push(call);
-    this.#unsentBytes += request.length;
+    const bytes = request.length + CALL_OVERHEAD_BYTES;
+    this.#bytes += bytes;
+    this.#awaitedBytes += bytes;
+    if (this.#bytes > STREAM_BYTES_MAX / 2) this.#owner.onDue(this);
     this.#sendSoon();
     return new Promise((resolve, reject) => {
       attempt.cancel = () => {
@@ -151,6 +182,7 @@ export class CallStream {
         isLast: true,
         resolve,
         reject,
+        bytes,
         timeoutMs,
         deadline,
         stopListening,
@@ -161,10 +193,14 @@ export class CallStream {
 
   /** Takes no further calls, and ends when those in progress have ended. */
   retire(): void {
-    if (!this.#isRetired) this.#owner.onEnd(this);
-    this.#isRetired = true;
+    if (!this.#isRetired) {
+      this.#isRetired = true;
+      this.#owner.onRetire(this);
+    }
     clearTimeout(this.#timer);
+    clearTimeout(this.#ageTimer);
     if (this.#awaited.size > 0) return;
+    this.#owner.onEnd(this);
     clearTimeout(this.#expiry?.timer);
     this.#call.cancelWithStatus(grpc.status.CANCELLED, "no longer needed");
   }
@@ -200,27 +236,36 @@ export class CallStream {
   /** grpc-js takes one message at a time. */
   #send(): void {
     const request = this.#unsent;
-    if (this.#isWriting || request.calls.length + request.cancels.length === 0) return;
+    if (this.#writing || request.calls.length + request.cancels.length === 0) return;
     if (this.#isRetired && this.#awaited.size === 0) return;
-    this.#isWriting = true;
+    this.#writing = request;
     this.#unsent = { calls: [], cancels: [] };
-    this.#unsentBytes = 0;
     this.#sentId = this.#lastId;
     const callback = () => {
-      this.#isWriting = false;
+      this.#writing = undefined;
       if (!this.#isScheduled) this.#send();
     };
     this.#call.sendMessageWithContext({ callback }, encode(CallsRequest, request));
+    if (this.#awaitedBytes > WINDOW_BYTES) this.#watchWrite(request, WRITE_TURNS_MAX);
+  }
+
+  /** grpc-js does not tell the size of the window. A write that has to wait shows that it is narrow. */
+  #watchWrite(request: CallsRequest, turnsLeft: number): void {
+    if (this.#writing !== request) return;
+    if (turnsLeft > 0) setImmediate(() => this.#watchWrite(request, turnsLeft - 1));
+    else this.#owner.window.narrowUntil = performance.now() + NARROW_MS;
   }
 
   #onMessage(message: Buffer): void {
     this.#owner.onResponse();
+    const now = performance.now();
     if (!this.hasOpened && !this.#isRetired) {
       this.hasOpened = true;
+      this.succeededAt = now;
       clearTimeout(this.#timer);
       this.#timer = setTimeout(() => this.#endIfIdle(), IDLE_MS).unref();
+      this.#owner.onOpen(this);
     }
-    const now = performance.now();
     for (const reply of CallsResponse.decode(message).replies) this.#onReply(reply, now);
     this.#call.startRead();
     // The calls that follow from these replies need not wait for the event loop. Acks take one turn themselves.
@@ -253,6 +298,7 @@ export class CallStream {
     const call = this.#awaited.get(id);
     if (!call) return undefined;
     this.#awaited.delete(id);
+    this.#awaitedBytes -= call.bytes;
     call.stopListening();
     if (this.#awaited.size === 0) {
       if (this.#isRetired) this.retire();

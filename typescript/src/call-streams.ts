@@ -2,6 +2,9 @@
 //
 // A stream is opened once calls come in quick succession. Until it is open, and with older nodes or
 // proxies that can't stream, each call is sent alone.
+//
+// A stream that is due takes calls until its successor is open. Then it is retired, and ends with its last
+// call. A call follows another only in the same stream, so otherwise it waits for that call's reply.
 
 import * as grpc from "@grpc/grpc-js";
 
@@ -17,7 +20,12 @@ const METHODS = [
 const PATHS = new Set(METHODS.map((it) => it.path));
 /** So many calls without an idle time between them open a stream. */
 const CALLS_MIN = 4;
-/** The pause after a stream has ended. It doubles while none can be opened. */
+/**
+ * A node allows a connection 16 streams, and a fetch that waits keeps its retired stream open. While so many
+ * retired streams are open, fetches go alone.
+ */
+const RETIRED_MAX = 8;
+/** The pause after a stream has failed. It doubles while none can be opened. */
 const PAUSE_MS = 1000;
 const PAUSE_MS_MAX = 60_000;
 const CHECK_MS_MAX = 2000;
@@ -25,11 +33,18 @@ const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 /** A `HealthCheckRequest`: field 1 with the 14 bytes of the service's name. */
 const HEALTH_REQUEST = Buffer.from("\x0a\x0eatoll.v1.Calls");
 
-type Owner = Omit<StreamOwner, "onEnd"> & { channel(): grpc.ChannelInterface };
+type Owner = Pick<StreamOwner, "onResponse" | "isBusy" | "errorOf"> & { channel(): grpc.ChannelInterface };
 
 export class CallStreams {
   readonly #owner: Owner;
+  readonly #streamOwner: StreamOwner;
   #stream: CallStream | undefined;
+  /** It takes the place of `#stream` when it has opened. */
+  #successor: CallStream | undefined;
+  /** The retired streams that still have calls. */
+  readonly #retired = new Set<CallStream>();
+  /** The channel whose connection is being watched. */
+  #watched: grpc.ChannelInterface | undefined;
   /** The health check that is in progress. */
   #check: ReturnType<grpc.ChannelInterface["createCall"]> | undefined;
   #isSupported = false;
@@ -40,11 +55,21 @@ export class CallStreams {
 
   constructor(owner: Owner) {
     this.#owner = owner;
+    this.#streamOwner = {
+      ...owner,
+      isBusy: () => owner.isBusy() || this.#retired.size > 0,
+      onOpen: (stream) => this.#onOpen(stream),
+      onDue: (stream) => (this.#successor ??= this.#open(stream.metadata)),
+      onRetire: (stream) => this.#onRetire(stream),
+      onEnd: (stream) => this.#retired.delete(stream),
+      window: { narrowUntil: -Infinity },
+    };
   }
 
   /** Returns the stream, if it takes this call. */
   streamFor({ path, metadata, isRepeat }: Attempt, bytes: number): CallStream | undefined {
     if (isRepeat || !PATHS.has(path)) return undefined;
+    if (path === Streams.fetch.path && this.#retired.size >= RETIRED_MAX) return undefined;
     // A stream has the token with which it was opened.
     if (this.#stream?.metadata === metadata) return this.#stream.accepts(bytes) ? this.#stream : undefined;
     this.leave();
@@ -52,7 +77,7 @@ export class CallStreams {
     this.#calls = now - this.#activeAt < IDLE_MS ? this.#calls + 1 : 1;
     this.#activeAt = now;
     if (this.#calls < CALLS_MIN || this.#check || now < this.#pausedUntil) return undefined;
-    if (this.#isSupported) this.#open(metadata);
+    if (this.#isSupported) this.#stream = this.#open(metadata);
     else this.#checkSupport(metadata);
     return undefined;
   }
@@ -62,7 +87,7 @@ export class CallStreams {
     this.#activeAt = now;
   }
 
-  /** Keeps a stream in which a call has succeeded since that time. */
+  /** Keeps a stream that has opened since that time, or in which a call has succeeded. */
   leave(usedSince = Infinity): void {
     if (this.#stream && this.#stream.succeededAt < usedSince) this.#stream.retire();
   }
@@ -82,7 +107,7 @@ export class CallStreams {
       onReceiveMessage: () => call.startRead(),
       onReceiveStatus: ({ code }) => {
         this.#check = undefined;
-        if (code === grpc.status.OK && this.#pausedUntil !== Infinity) this.#open(metadata);
+        if (code === grpc.status.OK && this.#pausedUntil !== Infinity) this.#stream = this.#open(metadata);
         else this.#pause();
       },
     });
@@ -91,14 +116,53 @@ export class CallStreams {
     call.halfClose();
   }
 
-  #open(metadata: grpc.Metadata): void {
-    const onEnd = ({ hasOpened, wasIdle }: CallStream) => {
-      this.#stream = undefined;
-      this.#isSupported = wasIdle;
-      if (hasOpened) this.#pauseMs = PAUSE_MS;
-      if (!wasIdle) this.#pause();
+  #open(metadata: grpc.Metadata): CallStream {
+    return new CallStream(this.#owner.channel(), metadata, this.#streamOwner);
+  }
+
+  #onOpen(stream: CallStream): void {
+    this.#pauseMs = PAUSE_MS;
+    if (stream === this.#successor) {
+      const due = this.#stream;
+      this.#stream = stream;
+      this.#successor = undefined;
+      due?.retire();
+    }
+    this.#watchConnection();
+  }
+
+  #onRetire(stream: CallStream): void {
+    this.#retired.add(stream);
+    if (stream !== this.#stream && stream !== this.#successor) return;
+    // A stream that is due must not go on without a successor, and a successor is no use on its own.
+    this.#retireBoth();
+    this.#isSupported = stream.wasIdle;
+    if (!stream.wasIdle) this.#pause();
+  }
+
+  #retireBoth(): void {
+    const streams = [this.#stream, this.#successor];
+    this.#stream = this.#successor = undefined;
+    for (const stream of streams) stream?.retire();
+  }
+
+  /**
+   * A proxy that reloads sends GOAWAY, and later cuts the requests that remain. grpc-js shows GOAWAY only as a
+   * change of the channel's state. A watcher can't be removed, so all streams share one.
+   */
+  #watchConnection(): void {
+    const channel = this.#owner.channel();
+    if (channel === this.#watched) return;
+    this.#watched = channel;
+    const onChange = () => {
+      if (channel !== this.#watched) return;
+      this.#watched = undefined;
+      // Nothing has failed, so the next call opens a stream without a pause.
+      if (channel === this.#owner.channel()) this.#retireBoth();
     };
-    this.#stream = new CallStream(this.#owner.channel(), metadata, { ...this.#owner, onEnd });
+    const { READY } = grpc.connectivityState;
+    if (channel.getConnectivityState(false) === READY) channel.watchConnectivityState(READY, Infinity, onChange);
+    else onChange();
   }
 
   #pause(): void {

@@ -17,8 +17,8 @@ export const CLUSTER = "atoll-cluster";
 export const HEARTBEAT_MS = 1000;
 
 /**
- * A channel to a name is replaced after failing for this time, which doubles for slow links. The node
- * may have a new address, and grpc-js waits for minutes at an old one that drops packets.
+ * A channel is replaced after failing for this time, which doubles for slow links. The node may have a
+ * new address, or a firewall may have forgotten the connection. grpc-js would wait for 30 s or longer.
  */
 const PATIENCE_MS = 1500;
 const PATIENCE_MS_MAX = 6000;
@@ -37,6 +37,8 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.service_config_disable_resolution": 1,
   "grpc.enable_http_proxy": 0,
   "grpc.enable_retries": 0,
+  // grpc-js reports a write as done while it fits into this buffer, which would hide a full window from a stream.
+  "grpc.per_rpc_retry_buffer_size": 32 << 10,
   "grpc.enable_channelz": 0,
 };
 
@@ -46,8 +48,9 @@ export type StreamingCall = grpc.ClientDuplexStream<Buffer, Buffer>;
 export class Endpoint {
   /** When the node last failed to answer, by `performance.now()`. */
   silentAt = -Infinity;
+  /** When it last answered, also with an error. */
+  answeredAt = -Infinity;
   readonly #address: string;
-  readonly #hasName: boolean;
   readonly #newClient: () => grpc.Client;
   readonly #streams: CallStreams;
   #client: grpc.Client;
@@ -63,7 +66,6 @@ export class Endpoint {
   constructor(address: string, tls: Settings["tls"]) {
     this.#address = address;
     const host = address.replace(/^\[|\]?:\d+$/g, "");
-    this.#hasName = !isIP(host);
     const verify: grpc.VerifyOptions = { checkServerIdentity: (_, cert) => checkServerIdentity(host, cert) };
     const credentials = tls
       ? grpc.credentials.createSsl(tls.ca, tls.key, tls.cert, verify)
@@ -176,7 +178,7 @@ export class Endpoint {
   }
 
   #onResponse(): void {
-    this.#heardAt = performance.now();
+    this.#heardAt = this.answeredAt = performance.now();
     this.#failingSince = undefined;
     this.#patienceMs = PATIENCE_MS;
     this.#streams.onResponse(this.#heardAt);
@@ -186,7 +188,7 @@ export class Endpoint {
   #onSilence(began: number): void {
     this.silentAt = performance.now();
     this.#failingSince = Math.max(this.#heardAt, Math.min(this.#failingSince ?? began, began));
-    if (!this.#hasName || this.#isClosed || this.silentAt - this.#failingSince < this.#patienceMs) return;
+    if (this.#isClosed || this.silentAt - this.#failingSince < this.#patienceMs) return;
     this.#heardAt = this.silentAt;
     this.#failingSince = undefined;
     this.#patienceMs = Math.min(2 * this.#patienceMs, PATIENCE_MS_MAX);

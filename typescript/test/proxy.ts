@@ -23,6 +23,13 @@ export class Proxy implements Disposable {
   readonly buffered = new Set<string>();
   /** How often each method was called. */
   readonly counts = new Map<string, number>();
+  /** Decides for each call whether the proxy answers as a node that finds no leader. */
+  lacksLeader: (method: string) => boolean = () => false;
+  /** It cuts a request after so many bytes, as nginx does. */
+  requestBytesMax = Infinity;
+  cut = 0;
+  /** The streams of calls that have not ended. */
+  readonly openStreams = new Set<http2.ServerHttp2Stream>();
   /** A frozen proxy keeps its connections open, and forwards nothing. */
   isFrozen = false;
   readonly #server = http2.createServer({ maxSessionMemory: 1000 });
@@ -46,6 +53,11 @@ export class Proxy implements Disposable {
     return `127.0.0.1:${(this.#server.address() as AddressInfo).port}`;
   }
 
+  /** Sends GOAWAY, as a proxy that reloads does. Its requests go on. */
+  reload(): void {
+    for (const session of this.#sessions) if (session !== this.#node) session.close();
+  }
+
   [Symbol.dispose](): void {
     this.#server.close();
     this.#sessions.forEach((session) => session.destroy());
@@ -66,7 +78,20 @@ export class Proxy implements Disposable {
       caller.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
       return;
     }
+    if (this.lacksLeader(method)) {
+      const trailers = trailersOf("14", { codeName: "no_leader", happened: Failure_Happened.NO, retry: 1n });
+      caller.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
+      return;
+    }
+    if (method === "Calls/Open") this.openStreams.add(caller.on("close", () => this.openStreams.delete(caller)));
     const node = this.#node.request(headers).on("error", () => undefined);
+    let bytes = 0;
+    caller.on("data", (data) => {
+      bytes += data.length;
+      if (bytes <= this.requestBytesMax) return;
+      this.cut++;
+      caller.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
+    });
     caller.on("data", (data) => this.isFrozen || node.write(data));
     caller.once("data", (data: Buffer) => this.requests.set(method, data.subarray(5)));
     caller.on("end", () => node.end());
