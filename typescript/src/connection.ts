@@ -1,7 +1,11 @@
 // Repeats calls until they succeed or time out.
 //
-// All calls go to one node, until a call fails or is slow there. A slow attempt runs on, since it may
-// still succeed in time. Its node may also be frozen, so attempts with short deadlines begin beside it.
+// All calls begin at one node. A call that fails or is slow there takes a detour: it is repeated at the
+// next node. The fault may lie with its shard, and the next node may be frozen. So the other calls move
+// only when a detour has worked, or when their node has stopped answering.
+//
+// A slow attempt runs on, since it may still succeed in time. Its node may also be frozen, so attempts
+// with short deadlines begin beside it.
 // A repeat sends the same bytes, so the shard recognizes the command id of a write and returns its
 // first reply.
 
@@ -16,7 +20,7 @@ import { KeyOrder, type Place, type Turn } from "./key-order.js";
 import { Admin, Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { type Duration, durationMs } from "./time.js";
-import { onAbort, Semaphore, sleep, within } from "./waiting.js";
+import { ignore, onAbort, Semaphore, sleep, within } from "./waiting.js";
 
 /** For each {@link queueOf}. Further calls wait in the client, where their attempts can't time out. */
 const CALLS_MAX = 256;
@@ -48,6 +52,8 @@ export interface RepeatOptions extends CallOptions {
   waits?: boolean;
   /** An earlier attempt of the call is still running. */
   isBeside?: boolean;
+  /** The node for the first attempt, instead of the current one. */
+  detour?: Endpoint;
   /** The call's place in the order of its key. */
   place?: Place;
   /** Takes the place of the repeats of a read that has given way to later writes. It returns the read's response. */
@@ -72,7 +78,14 @@ export interface StreamingOptions extends CallOptions {
 type Addressed = { keyspace?: string; parts?: Fields<TxnRequest>[] };
 
 /** The node, the token and the start of an attempt. */
-type Route = { endpoint: Endpoint; metadata: Metadata; sentAt: number };
+interface Route {
+  endpoint: Endpoint;
+  metadata: Metadata;
+  sentAt: number;
+  isDetour: boolean;
+  /** The node for the next attempt, if this one has failed and its node may be at fault. */
+  next?: Endpoint;
+}
 
 export class Connection {
   /** What the client closes before it closes the connection. */
@@ -84,6 +97,8 @@ export class Connection {
   readonly #ids = new CommandIds();
   readonly #order = new KeyOrder();
   readonly #calls = new Map<string, Semaphore>();
+  /** For each {@link kindOf}: the detour for which a call had no time left. The next such call takes it. */
+  readonly #detours = new Map<string, Endpoint>();
   #current: Endpoint;
   /** The cluster that this client has met first. */
   #cluster: string | undefined;
@@ -153,8 +168,9 @@ export class Connection {
     const { signal } = options;
     let deadline = performance.now() + this.timeoutOf(options);
     let silenceMs = SILENCE_MS;
+    let detour: Endpoint | undefined;
     for (let failures = 0; ; failures++) {
-      const route = this.#route(signal, "no");
+      const route = this.#route(signal, "no", detour);
       const { endpoint, metadata } = route;
       const timeoutMs = Math.min(silenceMs, Math.ceil(deadline - performance.now()));
       const attempt = { path: method.path, metadata: metadata.clone(), timeoutMs, signal };
@@ -167,6 +183,7 @@ export class Connection {
             silenceMs = SILENCE_MS;
             failures = 0;
           }
+          this.#follow(route);
           deadline = Infinity;
           attempt.timeoutMs = silenceMs;
           yield response;
@@ -179,6 +196,7 @@ export class Connection {
         if (error.code === "deadline_exceeded") silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
         const last = await this.#recover(error, route, failures, { signal, deadline });
         if (last) throw withOutcome(last, "no");
+        detour = route.next;
       }
     }
   }
@@ -235,6 +253,7 @@ export class Connection {
     let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
     const mayRunOn = !options.attemptMs && !options.isBeside;
     let happened: "no" | "maybe" = "no";
+    let detour = options.detour ?? this.#takeDetour(method.path, request as Addressed);
     for (let failures = 0; ; failures++) {
       let after: SharedCall | undefined;
       while (place && !place.isFree() && !(after = place.attemptToFollow(encoded.length))) {
@@ -242,7 +261,7 @@ export class Connection {
           .wait(deadline, signal)
           .catch((error: unknown) => Promise.reject(withOutcome(error as Error, happened)));
       }
-      const route = this.#route(signal, happened);
+      const route = this.#route(signal, happened, detour);
       // A node would refuse a login that carries the old token.
       const metadata = metadataFor(method.path, route.metadata, this.#cluster);
       const { sentAt } = route;
@@ -253,6 +272,7 @@ export class Connection {
       const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal, after, isRepeat };
       if (this.#cluster === undefined) attempt.onCluster = (id) => this.#stayWith(id);
       const answer = route.endpoint.call(attempt, encoded).then(method.decode);
+      if (route.isDetour) answer.then(() => this.#follow(route), ignore);
       place?.onAttempt(after);
       // A call that fails again and again would have the later ones sent each time.
       if (attempt.shared && failures === 0) place?.offer(attempt.shared);
@@ -280,14 +300,17 @@ export class Connection {
           attemptMs = Math.min(2 * attemptMs, ATTEMPT_MS_MAX);
         }
         const last = await this.#recover(error, route, failures, { ...options, deadline });
+        detour = route.next;
         if (!last) continue;
+        // A call with a single attempt, such as a renewal, would otherwise never try another node.
+        if (detour && !isRepeat) this.#detours.set(kindOf(method.path, request as Addressed), detour);
         throw isFinal(last, method.path) ? last : withOutcome(last, happened);
       }
       route.endpoint.silentAt = performance.now();
-      this.#leave(route);
+      detour = this.#leave(route);
       if (readEarlier && place?.giveWay()) return race({ attempt, answer, happened }, readEarlier);
       const repeat = (signal: AbortSignal) =>
-        this.#repeat(method, request, deadline, { ...options, signal, isBeside: true });
+        this.#repeat(method, request, deadline, { ...options, signal, detour, isBeside: true });
       return race({ attempt, answer, happened }, repeat);
     }
   }
@@ -299,15 +322,35 @@ export class Connection {
     this.#metadata.set(CLUSTER, cluster);
   }
 
-  #route(signal: AbortSignal | undefined, happened: "no" | "maybe"): Route {
+  #route(signal: AbortSignal | undefined, happened: "no" | "maybe", detour: Endpoint | undefined): Route {
     signal?.throwIfAborted();
     if (this.#isClosed) throw withOutcome(closed("client"), happened);
-    return { endpoint: this.#current, metadata: this.#metadata, sentAt: performance.now() };
+    const endpoint = detour ?? this.#current;
+    return { endpoint, metadata: this.#metadata, sentAt: performance.now(), isDetour: endpoint !== this.#current };
+  }
+
+  #takeDetour(path: string, request: Addressed): Endpoint | undefined {
+    if (this.#detours.size === 0) return undefined;
+    const kind = kindOf(path, request);
+    const detour = this.#detours.get(kind);
+    this.#detours.delete(kind);
+    return detour;
   }
 
   /** Prepares the next attempt. If there is to be none, returns the error to report. */
   async #recover(error: AtollError, route: Route, failures: number, options: RepeatOptions & { deadline: number }) {
     const { deadline, signal } = options;
+    const { endpoint } = route;
+    const hasWaited = options.waits && error.code === "deadline_exceeded";
+    const isSilent = performance.now() - endpoint.silentAt < ATTEMPT_MS_MIN;
+    const isNodeAtFault = isSilent || !(hasWaited || error.cause || error.code === "conflict");
+    if (error.retry === "never" || !isNodeAtFault) {
+      this.#follow(route);
+    } else {
+      route.next = this.#leave(route);
+      const hasStoppedAnswering = isSilent && endpoint.answeredAt < route.sentAt;
+      if (hasStoppedAnswering && endpoint === this.#current) this.#current = route.next;
+    }
     const needsLogin = error.code === "unauthenticated" && error.cause !== "login_failed";
     if (needsLogin && this.#settings.login) {
       try {
@@ -319,10 +362,6 @@ export class Connection {
     } else if (error.retry === "never") {
       return error;
     }
-    const hasWaited = options.waits && error.code === "deadline_exceeded";
-    const isSilent = performance.now() - route.endpoint.silentAt < ATTEMPT_MS_MIN;
-    const isNodeAtFault = isSilent || !(hasWaited || error.cause || error.code === "conflict");
-    if (isNodeAtFault) this.#leave(route);
     if (options.endsAt?.(error)) return error;
     const backoffMs = Math.min(2 ** failures, BACKOFF_MS_MAX) * (0.5 + Math.random() / 2);
     const pauseMs = hasWaited ? 0 : Math.max(backoffMs, error.retryAfterMs ?? 0);
@@ -331,14 +370,22 @@ export class Connection {
     return undefined;
   }
 
-  /** Moves to the next node, unless another call has already done that. */
-  #leave({ endpoint, sentAt }: Route): void {
+  /** The attempt has got a proper answer. If it was a detour, all calls now begin at its node. */
+  #follow(route: Route): void {
+    // An attempt that follows another went to the node of that one, so this node may not have answered.
+    if (route.isDetour && route.endpoint.answeredAt >= route.sentAt) this.#current = route.endpoint;
+    route.isDetour = false;
+  }
+
+  /** Returns the node for the next attempt of a call that has failed or is slow. */
+  #leave({ endpoint, sentAt, isDetour }: Route): Endpoint {
     endpoint.leaveStreamUnlessUsed(sentAt);
-    if (endpoint !== this.#current) return;
+    // Another call has found a better node meanwhile.
+    if (!isDetour && endpoint !== this.#current) return this.#current;
     const at = this.#endpoints.indexOf(endpoint);
     const others = [...this.#endpoints.slice(at + 1), ...this.#endpoints.slice(0, at)];
-    const answering = others.find((it) => performance.now() - it.silentAt > AVOID_MS);
-    this.#current = answering ?? others[0] ?? endpoint;
+    const answering = others.find((it) => it.answeredAt > it.silentAt || performance.now() - it.silentAt > AVOID_MS);
+    return answering ?? others[0] ?? endpoint;
   }
 }
 
@@ -388,6 +435,10 @@ function queueOf({ keyspace = "", parts }: Addressed): string {
     !compare?.length && !guards?.length && then?.every((step) => step.ack ?? step.nak ?? step.reject ?? step.postpone);
   const kind = parts?.every(isAck) ? "acks in " : "";
   return `${kind}keyspace ${parts?.map((part) => part.keyspace).join() ?? keyspace}`;
+}
+
+function kindOf(path: string, request: Addressed): string {
+  return `${path} for ${queueOf(request)}`;
 }
 
 function metadataFor(path: string, usual: Metadata, cluster: string | undefined): Metadata {

@@ -7,6 +7,7 @@ import { type AtollError, type Client, connect, type Transaction } from "atoll-c
 import { AcquireRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
+import { RoundTrips } from "./round-trips.ts";
 
 const { cluster, db: direct } = await Cluster.shared(1);
 const [node = ""] = cluster.endpoints;
@@ -302,4 +303,41 @@ test("the start of a watch ends at its timeout", async () => {
   proxy.isFrozen = true;
   const watch = db.keyspace().watch("a", { timeoutMs: 1 });
   await assert.rejects(watch, { code: "deadline_exceeded", happened: "no" });
+});
+
+test("calls that fail at every node move no other calls", async () => {
+  using first = await Proxy.start(node);
+  using second = await Proxy.start(node);
+  first.lacksLeader = (method) => method === "Kv/Delete";
+  second.lacksLeader = () => true;
+  await using db = await cluster.connect({ endpoints: [first.address, second.address] });
+  using trips = new RoundTrips();
+  const ender = new AbortController();
+  const stuck = assert.rejects(db.keyspace("stuck").delete("a", { signal: ender.signal }));
+  while ((second.counts.get("Kv/Delete") ?? 0) < 4) await db.keyspace().put("healthy", "");
+  ender.abort();
+  await stuck;
+  assert.equal(trips.firstEndpoints.size, 1);
+});
+
+for (const [outcome, keyspace] of Object.entries({ succeeds: "default", "is refused for good": "nowhere" })) {
+  test(`all calls move to the node where a repeat ${outcome}`, async () => {
+    using first = await Proxy.start(node);
+    await using db = await cluster.connect({ endpoints: [first.address, node] });
+    first.lacksLeader = () => true;
+    using trips = new RoundTrips();
+    await Promise.allSettled([db.keyspace(keyspace).get("a")]);
+    await db.keyspace().put("moved", "");
+    assert.equal(trips.firstEndpoints.size, 2);
+  });
+}
+
+test("calls that have no time for a repeat still leave a node without a leader", async () => {
+  using first = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: [first.address, node] });
+  first.lacksLeader = () => true;
+  // A purge gets no repeat beside a slow attempt, and this timeout leaves no time for one after a failure.
+  const stream = db.keyspace().stream("none");
+  const purge = () => stream.purgeJobs({ timeoutMs: 45 }).catch((error) => error.code);
+  await until(async () => (await purge()) === "not_found");
 });

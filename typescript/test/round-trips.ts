@@ -10,6 +10,8 @@ export class RoundTrips implements Disposable {
   /** The longest series of attempts of which each began after the one before it had ended. */
   count = 0;
   readonly attempts: Attempt[] = [];
+  /** The nodes at which calls have begun, without those of their repeats. */
+  readonly firstEndpoints = new Set<Endpoint>();
   /** Responses wait for it. */
   gate: Promise<unknown> | undefined;
   /** Runs when an attempt has begun. It can delay its response, or replace that with an error. */
@@ -29,7 +31,9 @@ export class RoundTrips implements Disposable {
       this.count = Math.max(this.count, round);
       return this.replace?.(attempt, response) ?? response;
     };
+    const { firstEndpoints } = this;
     this.#mock = mock.method(Endpoint.prototype, "call", function (this: Endpoint, attempt: Attempt, request: Buffer) {
+      if (!attempt.isRepeat) firstEndpoints.add(this);
       return observe(attempt, request, call.call(this, attempt, request));
     });
   }
