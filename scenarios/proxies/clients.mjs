@@ -45,6 +45,37 @@ export async function typescript(name, address) {
   });
 }
 
+/** Runs transactions over two keyspaces until `finish`, which returns their number. An error ends the process. */
+export async function transactions(name, address) {
+  const db = await connect({ endpoints: address, timeoutMs: 60_000 });
+  const orders = await db.createKeyspace(name, { shards: 1 });
+  const queue = db.keyspace("default").stream(name);
+  await queue.create({ work: true });
+  const value = "x".repeat(8000);
+  const load = { bytes: 0 };
+  const jobIds = [];
+  let isFinished = false;
+  const users = Array.from({ length: 4 }, async (_, user) => {
+    while (!isFinished) {
+      const job = await db.transaction((tx) => {
+        tx.put(orders, `order/${user}`, value);
+        return tx.publishJob(queue, "");
+      });
+      jobIds.push(job.jobId);
+      load.bytes += value.length;
+    }
+  });
+  return Object.assign(load, {
+    async finish() {
+      isFinished = true;
+      await Promise.all(users);
+      assert.equal((await queue.info()).messages, BigInt(jobIds.length));
+      await db.close();
+      return jobIds.length;
+    },
+  });
+}
+
 export async function json(name, address) {
   async function post(route, request) {
     const headers = { "content-type": "application/json", connection: "close" };
@@ -135,7 +166,7 @@ export async function etcd(name, address) {
 export async function native(name, address) {
   const atoll = (words) => start(ATOLL_BIN, `stream ${words} --endpoints=${address} --timeout=60s`);
   await succeed(atoll(`create ${name} --work`));
-  const lines = createInterface(atoll(`consume ${name} --as=worker --output=json`).stdout);
+  const lines = createInterface(atoll(`consume ${name} --as=worker --ack --output=json`).stdout);
   return {
     received: { jobs: collect(lines, (line) => JSON.parse(line).body) },
     send: (value) => succeed(atoll(`publish ${name} ${value}`)),

@@ -1,11 +1,12 @@
 // Runs clients through the proxies of docs/proxies.md: at the start, after an idle time, and across a reload.
+// TypeScript's transactions also run with the proxies' default limits.
 //
 // `cargo x proxies` sets ATOLL_BIN to the binary, and ATOLL_PROXIES to the folder that install.sh has filled.
 
 import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
 
-import { etcd, json, native, nats, typescript } from "./clients.mjs";
+import { etcd, json, native, nats, transactions, typescript } from "./clients.mjs";
 import { startCluster, startProxy, until } from "./servers.mjs";
 
 const KINDS_BY_PORT = { 7400: [typescript, json, etcd, native], 4222: [nats], 8400: [typescript, etcd], 8080: [json] };
@@ -55,10 +56,23 @@ async function check(proxyName, nodes) {
   console.log(`${proxyName}: ok`);
 }
 
+/** A transaction whose request the proxy cuts is still applied once, but its results are lost. */
+async function checkTransactions(proxyName, nodes) {
+  const proxy = await startProxy(proxyName, nodes, { hasDefaults: true });
+  const load = await transactions(`${proxyName}-transactions`, proxy.address(8400));
+  // grpc-js drops a connection that it pings after GOAWAY. So the reload comes long before its first ping, at 10 s.
+  await until(`the first transactions through ${proxyName}`, () => load.bytes > 200_000);
+  proxy.reload();
+  // The old process cuts its requests after 10 s by its own clock.
+  await setTimeout(12_000);
+  await until(`3 MB through ${proxyName}`, () => load.bytes > 3_000_000);
+  console.log(`${proxyName}: ${await load.finish()} transactions have their results, with defaults and a reload`);
+}
+
 // Each child process has a listener that ends it.
 process.setMaxListeners(0);
 for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, () => process.exit(1));
 setTimeout(600_000).then(() => assert.fail("the test has not ended in ten minutes"));
 const nodes = await startCluster();
-await Promise.all(["nginx", "haproxy"].map((name) => check(name, nodes)));
+await Promise.all(["nginx", "haproxy"].flatMap((name) => [check(name, nodes), checkTransactions(name, nodes)]));
 process.exit(0);

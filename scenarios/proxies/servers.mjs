@@ -39,8 +39,14 @@ export async function startCluster() {
   return [...nodes].map(([, client, http, nats]) => ({ 7400: client, 7402: http, 4222: nats }));
 }
 
-/** Changes only the addresses, the paths and the user of the manual's configuration. */
-export async function startProxy(name, nodes) {
+/** The manual's settings that raise a limit on a request. HAProxy has no default for its timeouts. */
+const LIMITS = /^ *(client_max_body_size|client_body_timeout|grpc_read_timeout) .*\n/gm;
+
+/**
+ * Changes only the addresses, the paths and the user of the manual's configuration. With `hasDefaults`, the proxy
+ * also keeps its default limits.
+ */
+export async function startProxy(name, nodes, { hasDefaults = false } = {}) {
   const folder = mkdtempSync(`${tmpdir()}/atoll-${name}-`);
   process.on("exit", () => rmSync(folder, { recursive: true }));
   const ports = {};
@@ -48,6 +54,7 @@ export async function startProxy(name, nodes) {
   const address = (port) => `${HOST}:${ports[port]}`;
   const paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((it) => `${it}_temp_path ${folder}/${it};`);
   const text = MANUAL.match(new RegExp("```" + name + "\n([^`]+)"))[1]
+    .replace(LIMITS, (line) => (hasDefaults ? "" : line))
     .replace(/(?<=db(\d):7400 check port )7402/g, (port, node) => nodes[node - 1][port])
     .replace(/db(\d):(\d+)/g, (_, node, port) => `127.0.0.1:${nodes[node - 1][port]}`)
     .replace(/\*:(\d+)/g, (_, port) => address(port))
