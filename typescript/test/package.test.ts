@@ -14,6 +14,12 @@ test("import and require give the same classes", () => {
   assert.deepEqual({ ...imported }, { ...createRequire(import.meta.url)("atoll-client") });
 });
 
+test("the tarball has the license", async () => {
+  const { stdout } = await run("npm", ["pack", "--dry-run", "--ignore-scripts", "--json"]);
+  assert.match(stdout, /"path": "LICENSE"/);
+  assert.equal(readFileSync("LICENSE", "utf8"), readFileSync("../LICENSE", "utf8"));
+});
+
 test("minified bundles reach a node, and their errors keep their names", async () => {
   await using cluster = await Cluster.start(1);
   const contents = `import { connect } from "atoll-client";
