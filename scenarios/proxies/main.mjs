@@ -60,7 +60,6 @@ async function check(proxyName, nodes) {
 async function checkTransactions(proxyName, nodes) {
   const proxy = await startProxy(proxyName, nodes, { hasDefaults: true });
   const load = await transactions(`${proxyName}-transactions`, proxy.address(8400));
-  // grpc-js drops a connection that it pings after GOAWAY. So the reload comes long before its first ping, at 10 s.
   await until(`the first transactions through ${proxyName}`, () => load.bytes > 200_000);
   proxy.reload();
   // The old process cuts its requests after 10 s by its own clock.

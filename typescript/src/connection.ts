@@ -98,7 +98,7 @@ export class Connection {
   readonly #order = new KeyOrder();
   readonly #calls = new Map<string, Semaphore>();
   /** For each {@link kindOf}: the detour for which a call had no time left. The next such call takes it. */
-  readonly #detours = new Map<string, Endpoint>();
+  readonly #detours = new Map<string, { endpoint: Endpoint; until: number }>();
   #current: Endpoint;
   /** The cluster that this client has met first. */
   #cluster: string | undefined;
@@ -302,8 +302,9 @@ export class Connection {
         const last = await this.#recover(error, route, failures, { ...options, deadline });
         detour = route.next;
         if (!last) continue;
-        // A call with a single attempt, such as a renewal, would otherwise never try another node.
-        if (detour && !isRepeat) this.#detours.set(kindOf(method.path, request as Addressed), detour);
+        // A call with few attempts, such as a renewal, would otherwise never get past the first nodes.
+        const until = performance.now() + AVOID_MS;
+        if (detour) this.#detours.set(kindOf(method.path, request as Addressed), { endpoint: detour, until });
         throw isFinal(last, method.path) ? last : withOutcome(last, happened);
       }
       route.endpoint.silentAt = performance.now();
@@ -331,8 +332,10 @@ export class Connection {
 
   #takeDetour(path: string, request: Addressed): Endpoint | undefined {
     if (this.#detours.size === 0) return undefined;
+    const now = performance.now();
+    for (const [kind, { until }] of this.#detours) if (until < now) this.#detours.delete(kind);
     const kind = kindOf(path, request);
-    const detour = this.#detours.get(kind);
+    const detour = this.#detours.get(kind)?.endpoint;
     this.#detours.delete(kind);
     return detour;
   }

@@ -18,18 +18,19 @@ export const HEARTBEAT_MS = 1000;
 
 /**
  * A channel is replaced after failing for this time, which doubles for slow links. The node may have a
- * new address, or a firewall may have forgotten the connection. grpc-js would wait for 30 s or longer.
+ * new address, or a firewall may have forgotten the connection. grpc-js would wait for minutes.
  */
 const PATIENCE_MS = 1500;
 const PATIENCE_MS_MAX = 6000;
 
+/**
+ * There are no keepalive pings, because grpc-js drops a connection with its calls if it pings after GOAWAY.
+ * Each call has a deadline or heartbeats instead.
+ */
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   // A response of a watch has a whole transaction, which may be far larger than a value.
   "grpc.max_receive_message_length": 256 << 20,
   "grpc-node.flow_control_window": 4 << 20,
-  // Replaces a connection that broke without notice.
-  "grpc.keepalive_time_ms": 10_000,
-  "grpc.keepalive_timeout_ms": 20_000,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 1000,
   "grpc.dns_min_time_between_resolutions_ms": 1000,
@@ -227,7 +228,9 @@ export class Endpoint {
     if (status.code === grpc.status.OUT_OF_RANGE) {
       return AtollError.from({ code: "too_large", message });
     }
-    this.#onSilence(began);
+    // A new channel would begin a slow lookup again.
+    if (details.includes("waiting for name resolution")) this.silentAt = performance.now();
+    else this.#onSilence(began);
     if (status.code === grpc.status.DEADLINE_EXCEEDED) return timedOut(message, "maybe");
     // With these messages, grpc-js reports a call that it has not sent.
     if (/^(No connection established|Name resolution failed|Channel closed before call started)/.test(details)) {
