@@ -99,6 +99,7 @@ impl DoctorArgs {
 
 async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
     let check = async || {
+        atoll_client::health::look_up_nodes(client).await;
         let (status, mut findings) = atoll_client::health::check(client).await?;
         atoll_client::health::check_addresses(client, &status, &mut findings).await;
         Ok::<_, Problem>(findings)

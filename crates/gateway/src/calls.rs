@@ -32,7 +32,7 @@ use tonic::{Request, Status, Streaming};
 use super::deadline::{GRPC_TIMEOUT, stopped};
 use super::frames::{PREFIX, ReadAhead, with_prefix};
 use super::keyspace_name::{KeyspaceName, START_BYTES};
-use super::method::{Length, Rule, describe, is_own_api};
+use super::method::{Length, Method, Rule, describe, is_own_api};
 use super::response::RpcResult;
 use super::service::Service;
 use super::streaming::{self, Answers, Responder};
@@ -295,10 +295,12 @@ impl Caller {
     /// Refuses a method that streams, or whose work would delay the other calls of the stream.
     fn permits_for(&self, path: &str) -> Result<(&Semaphore, Option<Held>), Status> {
         let permits = &self.service.call_permits;
-        match describe(path).filter(|_| is_own_api(path)).map(|it| (it.rule, it.length)) {
-            Some((Rule::Unary(_), Length::Short)) => Ok((&permits.short, None)),
-            Some((rule @ Rule::Unary(_), Length::Waits)) => {
-                let held = self.service.count_open_call(rule, &self.headers);
+        match describe(path).filter(|_| is_own_api(path)) {
+            Some(Method { rule: Rule::Unary(_), length: Length::Short, .. }) => {
+                Ok((&permits.short, None))
+            }
+            Some(method @ Method { rule: Rule::Unary(_), length: Length::Waits, .. }) => {
+                let held = self.service.count_open_call(method, &self.headers);
                 Ok((&permits.waiting, Some(held.map_err(|failure| to_status(&failure))?)))
             }
             _ => {

@@ -98,18 +98,16 @@ impl Service {
     /// Counts a stream, or a call that waits for another client.
     pub(super) fn count_open_call(
         &self,
-        rule: Rule,
+        method: Method,
         headers: &http::HeaderMap,
     ) -> Result<Held, Failure> {
-        let bytes = match rule {
-            Rule::Unary(_) => RequestBudget::CALL_BYTES,
-            _ => RequestBudget::STREAM_BYTES,
-        };
-        self.remote
-            .access
-            .ctx
-            .request_budget
-            .open_call(self.remote.requester(headers).holder, bytes)
+        let (budget, caller) =
+            (&self.remote.access.ctx.request_budget, self.remote.requester(headers).holder);
+        match method.rule {
+            _ if !method.depends_on_others() => budget.open_stream(caller),
+            Rule::Unary(_) => budget.open_waiting_call(caller, RequestBudget::CALL_BYTES),
+            _ => budget.open_waiting_call(caller, RequestBudget::STREAM_BYTES),
+        }
     }
 
     /// Refuses a call in the form that its client expects.

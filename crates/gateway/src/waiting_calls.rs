@@ -35,8 +35,7 @@ impl WaitingCalls {
             return service.spawn(call, ());
         };
         let permit = method.depends_on_others().then(|| self.take_permit());
-        let count =
-            |permit| Ok((permit, service.count_open_call(method.rule, &call.head.headers)?));
+        let count = |permit| Ok((permit, service.count_open_call(method, &call.head.headers)?));
         match permit.transpose().and_then(count) {
             Ok(held) => service.spawn(call, held),
             Err(failure) => {

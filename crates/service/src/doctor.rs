@@ -46,7 +46,7 @@ pub fn check_host(file: &Path) -> Vec<Finding> {
     findings.push(check_open_files(&config));
     let bytes = memory::of(&config);
     findings.push(match memory::fit(&mut config, bytes) {
-        Ok(()) => memory::check(&config, bytes),
+        Ok(()) => memory::check(&config, memory::usable(&config)),
         Err(error) => Finding::bad("memory", error.to_string()),
     });
     findings

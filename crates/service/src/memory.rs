@@ -14,6 +14,11 @@ pub(crate) fn of(config: &NodeConfig) -> u64 {
     config.memory_bytes.or_else(|| available(Path::new("/"))).unwrap_or(FULL_BYTES)
 }
 
+/// As [`of`], but no more than the container or the machine has, whatever the setting claims.
+pub(crate) fn usable(config: &NodeConfig) -> u64 {
+    of(config).min(available(Path::new("/")).unwrap_or(u64::MAX))
+}
+
 /// The least of the machine's memory and the limits of this process's control group and its parents.
 fn available(root: &Path) -> Option<u64> {
     let read = |file: &Path| std::fs::read_to_string(root.join(file)).ok();
@@ -78,7 +83,7 @@ pub(crate) fn check(config: &NodeConfig, bytes: u64) -> Finding {
     if needed <= bytes {
         return Finding::ok("memory", text);
     }
-    let remedy = "lower engine_cache_bytes, request_memory_bytes or job_slots";
+    let remedy = "lower memory_bytes, engine_cache_bytes, request_memory_bytes or job_slots";
     Finding::warn("memory", format!("{text}: {remedy}"))
 }
 

@@ -130,7 +130,7 @@ fn fit_into_memory(config: &mut NodeConfig) -> anyhow::Result<()> {
     if bytes < atoll_transport::memory::FULL_BYTES {
         tracing::info!("caches and budgets are sized for {} MiB of memory", bytes >> 20);
     }
-    let finding = memory::check(config, bytes);
+    let finding = memory::check(config, memory::usable(config));
     if finding.level != Level::Ok {
         tracing::warn!("too little memory: {}", finding.message);
     }

@@ -230,7 +230,8 @@ impl<'a> MemberChange<'a> {
             let (reports, catalog) = (client.reports().await, client.catalog());
             let is_member =
                 |id| catalog.live_shard(id).is_some_and(|it| it.role_of(node).is_some());
-            let takes_copies = |id: &NodeId| catalog.balance().node(*id).mode != NodeMode::Draining;
+            let takes_copies =
+                |id: &NodeId| *id != node && catalog.balance().node(*id).mode != NodeMode::Draining;
             let now = Vec::from_iter(catalog.nodes().map(|it| it.id).filter(takes_copies));
             if std::mem::replace(&mut targets, now) != targets {
                 leaving.clear();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll_base::NodeId;
 use atoll_client_lite::{Client, ClusterStatus};
 use atoll_text::finding::Finding;
+use atoll_transport::resolve::resolve;
 use futures_util::future::join_all;
 
 use super::STATUS_TIMEOUT;
@@ -14,6 +15,13 @@ use super::list::list;
 const TARGETS_MAX: usize = 4;
 /// A node may need this long to look a name up, to give up the connection, and to say why.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Looks up the names of all nodes, so that a slow name server does not make them look silent.
+pub async fn look_up_nodes(client: &Client) {
+    let nodes = client.known_nodes();
+    let lookups = join_all(nodes.iter().map(|node| resolve(&node.client_address)));
+    let _ = tokio::time::timeout(RELAY_TIMEOUT, lookups).await;
+}
 
 /// Names the endpoints at which a node of another cluster responds.
 pub(super) async fn check_endpoints(client: &Client) -> Vec<Finding> {

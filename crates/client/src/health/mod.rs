@@ -26,6 +26,7 @@ use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_text::finding::{Finding, Level};
 use futures_util::future::join_all;
 
+pub use self::addresses::look_up_nodes;
 use self::links::Links;
 
 /// How long a node has to report its health.

@@ -52,11 +52,16 @@ fn check_response(status: &NodeStatus, node_count: usize) -> Option<Finding> {
             let remedy = match node_count {
                 _ if is_unspecified(address) => "give its host in the setting bootstrap",
                 1 => "check the way to that address",
-                _ => "other nodes reach it, so check the way to its client port",
+                _ => {
+                    "other nodes reach it, so check the way to its client port, and where its name leads"
+                }
             };
             Finding::warn("nodes", format!("{silent} from here ({cause}): {remedy}"))
         }
-        false => Finding::bad("nodes", format!("{silent} ({cause}): start or replace it")),
+        false => Finding::bad(
+            "nodes",
+            format!("{silent} ({cause}): start or replace it. If it runs, check its address"),
+        ),
     })
 }
 

@@ -40,9 +40,10 @@ pub struct RequestBudget {
     /// What NATS messages may have of the common half while they arrive.
     nats_part: Arc<Budget>,
     common: Arc<Budget>,
-    /// Streams, and calls that wait for other clients. They would use up any other kind, so they
-    /// have a quarter of the node's memory.
-    open_calls: Arc<Budget>,
+    /// Watches, readers and calls that wait for other clients. They would use up any other kind.
+    waiting_calls: Arc<Budget>,
+    /// All other streams. They are apart, so that a user's watches can't stop the renewal of its leases.
+    streams: Arc<Budget>,
     message_bytes_max: usize,
     rejected: Counter,
 }
@@ -80,7 +81,8 @@ impl RequestBudget {
             small: kind(),
             nats_part: part(),
             common: Arc::new(Budget::new(bytes_max / 2)),
-            open_calls: Arc::new(Budget::new((memory::bytes() / 4) as usize)),
+            waiting_calls: Arc::new(Budget::new((memory::bytes() / 4) as usize)),
+            streams: Arc::new(Budget::new((memory::bytes() / 8) as usize)),
             message_bytes_max,
             rejected,
         }
@@ -112,22 +114,39 @@ impl RequestBudget {
             .map_err(|it| self.refusal(bytes, it))
     }
 
-    /// Counts a stream, or a call that waits for another client.
+    /// Counts a call that waits for another client or follows its changes.
     ///
     /// # Errors
     /// `Overloaded` if the caller has its share of such calls.
-    pub fn open_call(&self, caller: Holder, bytes: usize) -> Result<Held, Failure> {
+    pub fn open_waiting_call(&self, caller: Holder, bytes: usize) -> Result<Held, Failure> {
+        self.open_in(&self.waiting_calls, "watches and waiting calls", caller, bytes)
+    }
+
+    /// Counts any other stream.
+    ///
+    /// # Errors
+    /// `Overloaded` if the caller has its share of streams.
+    pub fn open_stream(&self, caller: Holder) -> Result<Held, Failure> {
+        self.open_in(&self.streams, "open streams", caller, Self::STREAM_BYTES)
+    }
+
+    fn open_in(
+        &self,
+        budget: &Arc<Budget>,
+        what: &str,
+        caller: Holder,
+        bytes: usize,
+    ) -> Result<Held, Failure> {
         if caller == Holder::Rest {
             // Clients must not keep the sessions of other nodes out.
-            return Ok(Held::new(self.open_calls.clone(), bytes));
+            return Ok(Held::new(budget.clone(), bytes));
         }
-        self.open_calls.take(caller, None, bytes).map_err(|share| {
+        budget.take(caller, None, bytes).map_err(|Share { holder, own, .. }| {
             self.rejected.inc();
             let text = format!(
-                "call refused: the open calls and streams of its {} have {} bytes, which is their \
-                 share of the node's memory",
-                share.holder.kind(),
-                share.own
+                "call refused: the {what} of its {} have {own} bytes, which is their share of the \
+                 node's memory",
+                holder.kind()
             );
             Failure::new(Code::Overloaded, text)
         })

@@ -420,8 +420,14 @@ impl Owner {
             let text = error.to_string();
             if reported != text {
                 let traffic = self.traffic.name();
-                tracing::info!(peer = %self.to, %address, traffic, error = %text,
-                    "peer link is down, connecting again");
+                // A node that restarts is routine. A refusal shows a wrong address or setting.
+                if matches!(error, LinkError::Refused(_)) {
+                    tracing::warn!(peer = %self.to, %address, traffic, error = %text,
+                        "peer link is down, connecting again");
+                } else {
+                    tracing::info!(peer = %self.to, %address, traffic, error = %text,
+                        "peer link is down, connecting again");
+                }
                 reported = text;
             }
             tokio::select! {

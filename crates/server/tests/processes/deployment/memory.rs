@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
 use atoll_transport::stub::etcdserverpb::watch_client::WatchClient;
 use atoll_transport::stub::v1::calls_client::CallsClient;
 use atoll_wire::v1 as pb;
@@ -72,13 +73,19 @@ async fn node_fits_into_the_limit_of_its_control_group() {
     let succeeded: usize = join_all(streams).await.into_iter().sum();
     assert!((1..3 * 8 * 1024).contains(&succeeded), "{succeeded} calls have succeeded");
 
-    let open_watches = async |count| {
-        let watches = WatchClient::new(connect(&cluster).await);
+    let open_watches = async |channel, count| {
+        let watches = WatchClient::<Channel>::new(channel);
         let open = async |_| watches.clone().watch(tokio_stream::pending()).await;
         Vec::from_iter(join_all((0..count).map(open)).await.into_iter().flatten())
     };
-    let first = open_watches(2048).await;
-    assert_eq!([first.len(), open_watches(10).await.len()], [2048 * 9 / 10, 10]);
+    let channel = connect(&cluster).await;
+    let first = open_watches(channel.clone(), 2048).await;
+    assert_eq!(
+        [first.len(), open_watches(connect(&cluster).await, 10).await.len()],
+        [2048 * 9 / 10, 10]
+    );
+    let renewals = LeaseClient::new(channel).lease_keep_alive(tokio_stream::pending()).await;
+    renewals.expect("watches don't keep the renewals of their caller out");
 
     let keys = cluster.client(LONG).await.keyspace("default");
     let value = Bytes::from(crate::backup::noise(1, 100_000));
