@@ -26,7 +26,6 @@ pub(crate) const DOC_TESTS: Step = ("doc tests", quick_tests::run_doc_tests);
 pub(crate) const QUICK_PROCESS_TESTS: Step =
     ("quick tests with real processes", quick_tests::run_process_tests);
 
-pub(crate) const RELEASED_API: Step = ("released Rust API", lint::released_api);
 pub(crate) const PYTHON_LINTS: Step = ("ruff and mypy", lint::python);
 pub(crate) const WORKFLOWS: Step = ("workflow files", lint::workflows);
 pub(crate) const DEPENDENCIES: Step = ("licenses and sources of dependencies", lint::dependencies);
@@ -104,7 +103,6 @@ const STAGES: &[Stage] = &[
         foreground: &[
             DEPENDENCIES,
             PYTHON_LINTS,
-            RELEASED_API,
             BUILD_TYPESCRIPT,
             TYPESCRIPT_LINTS,
             PYTHON_PACKAGE_LINTS,

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, bail, ensure};
 
 use crate::cargo::{SERVER_BUILD, TEST_BUILD, cargo, is_available, require};
-use crate::releases;
 use crate::tidy::{self, Finding};
 use crate::tree::Tree;
 
@@ -17,11 +16,6 @@ pub(crate) fn format(root: &Path) -> Result<()> {
 
 pub(crate) fn tidy(root: &Path) -> Result<()> {
     report(&tidy::check(&Tree::load(root)?)?)
-}
-
-/// Compares the libraries with those of the last release, which it reads from the git history.
-pub(crate) fn released_api(root: &Path) -> Result<()> {
-    report(&tidy::check_api(&Tree::load(root)?, &Tree::sources_at(root, releases::LAST)?)?)
 }
 
 fn report(findings: &[Finding]) -> Result<()> {

@@ -151,7 +151,7 @@ fn run_steps(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
             return run_background(root, stage.context("--stage is missing")?);
         }
         "pin-seeds" => &[("search for seeds", pinned_seeds::write)],
-        "tidy" => &[TIDY, RELEASED_API],
+        "tidy" => &[TIDY],
         "doc" => &[DOC],
         "walk" => &[BUILD_LONG_TESTS, WALK],
         "python" => &[PYTHON_PACKAGE_LINTS, BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],

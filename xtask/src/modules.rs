@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use quote::ToTokens;
-use syn::{Attribute, Item, UseTree, Visibility};
+use syn::{Item, UseTree};
 
 use crate::tree::Tree;
 
@@ -26,7 +26,6 @@ pub(crate) struct Import {
     /// The name in the importing module; `*` for all.
     pub(crate) name: String,
     pub(crate) path: Path,
-    pub(crate) visibility: Visibility,
 }
 
 impl Modules {
@@ -46,13 +45,10 @@ impl Modules {
             let mut imports = Vec::new();
             for item in &items {
                 if let Item::Use(item) = item {
-                    // A hidden re-export is no part of a library's API.
-                    let visibility =
-                        if is_hidden(&item.attrs) { &Visibility::Inherited } else { &item.vis };
-                    flatten(&item.tree, Vec::new(), visibility, &mut imports);
+                    flatten(&item.tree, Vec::new(), &mut imports);
                 }
             }
-            let is_code = |item: &Item| declared(item).is_none_or(|(name, _)| name != "tests");
+            let is_code = |item: &Item| declared(item).is_none_or(|name| name != "tests");
             let items = items.into_iter().filter(is_code).collect();
             modules.insert(path, Module { file: file.to_owned(), items, imports });
         }
@@ -82,7 +78,7 @@ impl Modules {
     fn find(&self, at: &[String], name: &str, depth: usize, is_last: bool) -> Option<Path> {
         let module = self.0.get(at).filter(|_| depth < IMPORT_DEPTH_MAX)?;
         let own = [at, &[name.to_owned()]].concat();
-        let is_declared = module.items.iter().filter_map(declared).any(|(it, _)| it == name);
+        let is_declared = module.items.iter().filter_map(declared).any(|it| it == name);
         // A function may have the name of a module, and ends its path.
         if is_declared && !(is_last && self.0.contains_key(&own)) {
             return Some(own);
@@ -107,22 +103,18 @@ impl Modules {
 }
 
 /// The name that an item declares.
-pub(crate) fn declared(item: &Item) -> Option<(&syn::Ident, &Visibility)> {
+fn declared(item: &Item) -> Option<&syn::Ident> {
     Some(match item {
-        Item::Const(it) => (&it.ident, &it.vis),
-        Item::Enum(it) => (&it.ident, &it.vis),
-        Item::Fn(it) => (&it.sig.ident, &it.vis),
-        Item::Mod(it) => (&it.ident, &it.vis),
-        Item::Static(it) => (&it.ident, &it.vis),
-        Item::Struct(it) => (&it.ident, &it.vis),
-        Item::Trait(it) => (&it.ident, &it.vis),
-        Item::Type(it) => (&it.ident, &it.vis),
+        Item::Const(it) => &it.ident,
+        Item::Enum(it) => &it.ident,
+        Item::Fn(it) => &it.sig.ident,
+        Item::Mod(it) => &it.ident,
+        Item::Static(it) => &it.ident,
+        Item::Struct(it) => &it.ident,
+        Item::Trait(it) => &it.ident,
+        Item::Type(it) => &it.ident,
         _ => return None,
     })
-}
-
-pub(crate) fn is_hidden(attributes: &[Attribute]) -> bool {
-    attributes.iter().any(|it| words(it) == ["doc", "hidden"])
 }
 
 pub(crate) fn names(path: &syn::Path) -> Path {
@@ -130,25 +122,20 @@ pub(crate) fn names(path: &syn::Path) -> Path {
 }
 
 /// The identifiers in a piece of syntax.
-pub(crate) fn words(syntax: &impl ToTokens) -> Vec<String> {
+fn words(syntax: &impl ToTokens) -> Vec<String> {
     let text = syntax.to_token_stream().to_string();
     let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
     words.filter(|word| !word.is_empty()).map(String::from).collect()
 }
 
-pub(crate) fn flatten(
-    tree: &UseTree,
-    mut path: Path,
-    visibility: &Visibility,
-    all: &mut Vec<Import>,
-) {
+pub(crate) fn flatten(tree: &UseTree, mut path: Path, all: &mut Vec<Import>) {
     let (last, name) = match tree {
         UseTree::Path(it) => {
             path.push(it.ident.to_string());
-            return flatten(&it.tree, path, visibility, all);
+            return flatten(&it.tree, path, all);
         }
         UseTree::Group(it) => {
-            return it.items.iter().for_each(|it| flatten(it, path.clone(), visibility, all));
+            return it.items.iter().for_each(|it| flatten(it, path.clone(), all));
         }
         UseTree::Name(it) => (Some(&it.ident), None),
         UseTree::Rename(it) => (Some(&it.ident), Some(it.rename.to_string())),
@@ -156,5 +143,5 @@ pub(crate) fn flatten(
     };
     path.extend(last.filter(|it| *it != "self").map(ToString::to_string));
     let name = name.or(path.last().cloned()).unwrap_or_default();
-    all.push(Import { name, path, visibility: visibility.clone() });
+    all.push(Import { name, path });
 }

@@ -11,7 +11,6 @@ mod knobs;
 pub(crate) mod layers;
 mod links;
 mod lints;
-mod released_api;
 mod test_names;
 
 use std::fmt;
@@ -50,14 +49,7 @@ impl Finding {
     }
 }
 
-/// The differences from the API of the last release that would break its users' programs.
-pub(crate) fn check_api(tree: &Tree, released: &Tree) -> Result<Vec<Finding>> {
-    let mut found = Vec::new();
-    released_api::check(&Modules::parse(released)?, &Modules::parse(tree)?, &mut found);
-    Ok(found)
-}
-
-/// Every finding of the rules that need no git history, sorted.
+/// Every finding of the rules, sorted.
 pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let (mut found, modules) = (Vec::new(), Modules::parse(tree)?);
     imports::check(&modules, &mut found);

@@ -29,30 +29,6 @@ impl Tree {
         Ok(Self { files })
     }
 
-    /// Reads the Rust sources of a commit.
-    pub(crate) fn sources_at(root: &Path, commit: &str) -> Result<Self> {
-        // Prints every line as `commit:path NUL text`.
-        let lines = git(
-            root,
-            &[
-                "grep",
-                "--no-color",
-                "--no-line-number",
-                "-z",
-                "",
-                commit,
-                "--",
-                "crates/*/src/*.rs",
-            ],
-        )
-        .with_context(|| format!("the clone needs the history back to {commit}"))?;
-        let mut files = BTreeMap::<_, String>::new();
-        for (path, line) in lines.lines().filter_map(|it| it.split_once(':')?.1.split_once('\0')) {
-            files.entry(path.to_owned()).or_default().extend([line, "\n"]);
-        }
-        Ok(Self { files })
-    }
-
     /// A tree of the given files, for tests.
     #[cfg(test)]
     pub(crate) fn of(files: &[(&str, &str)]) -> Self {

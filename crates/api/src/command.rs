@@ -211,7 +211,7 @@ impl TxnOp {
     }
 }
 
-/// One step of a transaction. Programs build the [released](crate::released::TxnStep) type instead.
+/// One step of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnStep {
     /// Sets a key; a transaction may set a key once.

@@ -9,7 +9,6 @@
 //!
 //! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
 //! - [`description`]: the properties of each command, which all rules about commands read.
-//! - [`released`]: the public types of a transaction, which can't grow.
 //! - [`refusal`]: the reasons of failures that callers distinguish.
 //! - [`batch`]: the commands of one log entry.
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`], [`history_op`],
@@ -56,7 +55,6 @@ pub mod queue_op;
 pub mod queued_job;
 pub mod record;
 pub mod refusal;
-pub mod released;
 pub mod reply;
 mod reply_codec;
 pub mod resource;

@@ -23,9 +23,6 @@ pub use crate::address::is_unspecified;
 pub use credentials::{CallToken, Credentials};
 pub use local::{Answers, InProcessNode, LocalLink};
 pub use remote::{RemoteLink, RemoteLinks};
-// Deprecated aliases.
-#[doc(hidden)]
-pub use self::{Connector as Links, InProcessNode as Port};
 
 /// A boxed future. Links are called once per batch, which amortizes the allocation.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

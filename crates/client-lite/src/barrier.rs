@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_api::released::TxnStep;
+use atoll_api::TxnStep;
 use atoll_api::{KeyEnd, KeyValue, PutOp, RangeQuery, TxnResult};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;

@@ -52,7 +52,6 @@ pub mod backup;
 mod barrier;
 mod cached;
 mod client;
-mod deprecated;
 mod job;
 mod kv;
 mod locks;
@@ -84,7 +83,6 @@ pub use atoll_api::queued_job::{
     JOB_ERROR_BYTES_MAX, JOBS_PER_PAGE_MAX, JobOutcome, QueuedJob, QueuedJobCounts, QueuedJobId,
     QueuedJobPage, QueuedJobState,
 };
-pub use atoll_api::released::{StreamStep, TxnOp, TxnStep};
 pub use atoll_api::schedule::{
     DUE_HEADER, Missed, Occurrence, Overlap, SCHEDULE_HEADER, Schedule, ScheduleStatus, Timing,
 };
@@ -95,7 +93,8 @@ pub use atoll_api::{
     Leadership, LeaseOp, LeaseOwner, LeaseReply, ListedLock, LoadData, LockHolder, LockInfo,
     LockOp, LockReply, LockRequestId, Message, Mode, NewMessage, PutOp, RangePage, RangeQuery,
     Record, Relation, Retention, ShardHistory, StreamInfo, StreamOptions, StreamReply,
-    StreamStatus, StreamUpdate, Token, TxnResult, Unsettled, Wait, Write,
+    StreamStatus, StreamStep, StreamUpdate, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait,
+    Write,
 };
 pub use atoll_base::{
     ClusterFormat, Code, Direction, Failure, Happened, InSyncRecord, KeyspaceId, LeaseId, NodeId,
@@ -134,8 +133,6 @@ pub use barrier::{Barrier, Latch};
 pub use bytes::Bytes;
 pub use cached::{CacheBuilder, CacheStats, Cached};
 pub use client::{Client, ClientBuilder};
-#[allow(deprecated, reason = "old names stay usable")]
-pub use deprecated::*;
 pub use job::{ATTEMPTS_MAX, JobHandle, JobResults, Jobs, JobsFeed};
 pub use kv::batch::{Batch, BatchResponse};
 #[doc(hidden)]

@@ -201,7 +201,7 @@ impl admin_server::Admin for Services {
         let catalog = self.client.newest_catalog().await.map_err(refused)?;
         let (txn, more) = change.plan_avoiding(&catalog, &down).map_err(refused)?;
         if is_for_users {
-            login.audit_change(CALL, &catalog.auth().describe_steps(&txn.then));
+            login.audit_change(CALL, &catalog.auth().describe(&txn.then));
         }
         let reply = match wire.id.map(command_id) {
             None => system.apply(Op::Txn(txn)).await,

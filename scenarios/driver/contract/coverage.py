@@ -56,7 +56,7 @@ def rust_surface() -> Iterator[str]:
     options = set()
     for _, owner, body in BLOCK.findall(own):
         for attributes, name, signature in METHOD.findall(body):
-            if not re.search("hidden|deprecated", attributes) and owner not in re.findall(r"\w+", hidden):
+            if "hidden" not in attributes and owner not in re.findall(r"\w+", hidden):
                 yield f"{owner}.{name}"
                 options.update(re.findall(r": &?(\w+)", signature))
     options = {it for it in options if re.search(r"(Options|Update|Limits|Spec|Message|PutOp|Increment|Schedule)$", it)}

@@ -14,7 +14,7 @@ use crate::tidy::layers::{PURE, dependencies};
 use crate::tree::Tree;
 
 /// These take seconds.
-const ALWAYS: &[Step] = &[FORMAT, TIDY, RELEASED_API];
+const ALWAYS: &[Step] = &[FORMAT, TIDY];
 const RUST: &[Step] = &[TEST_FEATURES, CLIPPY, DOC, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS];
 const PYTHON: &[Step] = &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL];
 const TYPESCRIPT: &[Step] = &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, TEST_TYPESCRIPT];

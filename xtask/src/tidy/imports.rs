@@ -56,7 +56,7 @@ fn imported(modules: &Modules, from: &Path) -> BTreeSet<Path> {
 
         fn visit_item_use(&mut self, item: &syn::ItemUse) {
             let mut imports = Vec::new();
-            flatten(&item.tree, Vec::new(), &item.vis, &mut imports);
+            flatten(&item.tree, Vec::new(), &mut imports);
             let is_used = matches!(item.vis, Visibility::Inherited);
             self.0.extend(imports.into_iter().filter(|_| is_used).map(|it| it.path));
         }

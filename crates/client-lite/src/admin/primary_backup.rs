@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use atoll_api::Op;
 use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::plan::{KeyspaceSpec, in_sync};
@@ -11,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::admin::KeyspaceInfo;
 use crate::client::Client;
-use crate::rpc::call::{RETRY_LATER, Where, unexpected};
+use crate::rpc::call::{RETRY_LATER, unexpected};
 
 /// How long a replica may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,21 +104,6 @@ impl Client {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// For nodes: writes the in-sync records that their replicas request.
-    ///
-    /// # Errors
-    /// As a put. A failed comparison is not an error.
-    #[doc(hidden)]
-    #[deprecated = "nodes write these records themselves"]
-    pub async fn update_in_sync(
-        &self,
-        requests: Vec<(ShardId, InSyncRecord)>,
-        timeout: Duration,
-    ) -> Result<(), Failure> {
-        let (op, deadline) = (Op::Txn(in_sync::update(requests)), Instant::now() + timeout);
-        self.inner().command(Where::Shard(ShardId::SYSTEM), op, deadline).await.map(drop)
     }
 
     pub(crate) async fn replica_status(

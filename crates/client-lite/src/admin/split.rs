@@ -1,12 +1,9 @@
 //! Splits shards.
 
-use std::time::Duration;
-
 use atoll_base::{Code, Failure};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::operation::Goal;
 use atoll_cluster::plan::operation;
-use atoll_controller::operation::OperationPlanner;
 use bytes::Bytes;
 
 use crate::client::Client;
@@ -72,26 +69,5 @@ impl Client {
         }
         let text = format!("keyspace {} has no shard with two keys", keyspace.name());
         Err(Failure::new(Code::PreconditionFailed, text))
-    }
-
-    /// Finishes splits and merges whose commands were interrupted; cancels merges that wait for
-    /// too long.
-    ///
-    /// # Errors
-    /// When the catalog can't be read, or a merge does not finish.
-    #[deprecated = "the node that leads the catalog finishes them"]
-    pub async fn finish_splits(&self) -> Result<(), Failure> {
-        let mut outcome = Ok(());
-        for mut it in operation::unfinished(&self.newest_catalog().await?) {
-            it.wait = Duration::ZERO;
-            let is_merge = matches!(it.goal, Goal::Merge(..));
-            if it.id == 0
-                && let Err(failure) = self.run_here(OperationPlanner::new(it)).await
-                && is_merge
-            {
-                outcome = Err(failure);
-            }
-        }
-        outcome
     }
 }

@@ -150,7 +150,7 @@ impl MissingUsers {
         let import = AuthChange::Import { records };
         // This checks the cluster's format.
         Change::Users(import.clone()).plan(catalog).ok()?;
-        import.plan_within(catalog.auth(), usize::MAX).ok().map(|(txn, _)| txn.into())
+        import.plan_within(catalog.auth(), usize::MAX).ok().map(|(txn, _)| txn)
     }
 
     /// Adds the users and roles that are still missing, if they are wanted. A note names them.

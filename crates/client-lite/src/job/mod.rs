@@ -157,7 +157,7 @@ impl JobHandle {
             if job.record.phase.is_final() {
                 return Ok(false);
             }
-            if self.keyspace.transact_op(plan::cancel((self.id, &job))).await?.succeeded {
+            if self.keyspace.transact(plan::cancel((self.id, &job))).await?.succeeded {
                 // Nodes remove their own files, but none may have seen this job's empty folder.
                 let _ = std::fs::remove_dir(&job.record.staging);
                 return Ok(true);

@@ -245,7 +245,7 @@ impl Jobs {
             let last = self.keyspace.get(plan::NEXT_KEY).await?;
             let last = last.map(|kv| (number(&kv.value), kv.mod_revision));
             let (id, txn) = plan::take_number(last);
-            if self.keyspace.transact_op(txn).await?.succeeded {
+            if self.keyspace.transact(txn).await?.succeeded {
                 return Ok(id);
             }
         }
@@ -276,7 +276,7 @@ impl Jobs {
         for (number, page) in (0..).zip(pages) {
             self.keyspace.put(plan::page_key(id, number), page).await?;
         }
-        if !self.keyspace.transact_op(plan::submit(id, record)).await?.succeeded {
+        if !self.keyspace.transact(plan::submit(id, record)).await?.succeeded {
             return Err(Failure::new(Code::AlreadyExists, format!("job {id} exists")));
         }
         Ok(())

@@ -224,7 +224,7 @@ fn commit_over_shards(
     then: Vec<TxnStep>,
 ) -> BoxFuture<'_, Result<(), Failure>> {
     let txn = TxnOp { then, ..TxnOp::default() };
-    Box::pin(async move { without_reply(keyspace.transact_op(txn).await) })
+    Box::pin(async move { without_reply(keyspace.transact(txn).await) })
 }
 
 fn without_reply<T>(result: Result<T, Failure>) -> Result<(), Failure> {

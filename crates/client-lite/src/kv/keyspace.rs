@@ -475,7 +475,7 @@ impl Keyspace {
 
     async fn delete_as_transaction(&self, delete: DeleteOp) -> Result<DeleteResponse, Failure> {
         let txn = TxnOp { then: vec![TxnStep::Delete(delete)], ..TxnOp::default() };
-        match self.transact_op(txn).await?.results.pop() {
+        match self.transact(txn).await?.results.pop() {
             Some(TxnResult::Delete { deleted, previous }) => {
                 Ok(DeleteResponse { count: deleted, previous, revisions: Vec::new() })
             }

@@ -251,7 +251,7 @@ impl Rewind {
         let compares = all.iter().flat_map(Undo::compares).collect();
         let txn =
             TxnOp { compares, then: all.iter().map(Undo::write).collect(), otherwise: Vec::new() };
-        match self.keyspace.transact_op(txn).await {
+        match self.keyspace.transact(txn).await {
             Ok(done) if done.succeeded => {
                 all.into_iter().for_each(|undo| report.add(undo));
                 Ok(Some(report))

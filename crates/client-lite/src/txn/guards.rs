@@ -86,7 +86,7 @@ impl Keyspace {
 
     async fn settle_guarded(&self, step: StreamStep) -> Result<Option<StreamReply>, Failure> {
         let txn = TxnOp { then: vec![TxnStep::Stream(step)], ..TxnOp::default() };
-        self.transact_op(txn).await.map(|_| Some(StreamReply::Done))
+        self.transact(txn).await.map(|_| Some(StreamReply::Done))
     }
 
     async fn publish_guarded(
@@ -103,7 +103,7 @@ impl Keyspace {
     async fn append_guarded(&self, then: Vec<TxnStep>) -> Result<StreamReply, Failure> {
         let count = then.len();
         let mut appended = Vec::new();
-        for result in self.transact_op(TxnOp { then, ..TxnOp::default() }).await?.results {
+        for result in self.transact(TxnOp { then, ..TxnOp::default() }).await?.results {
             if let TxnResult::Stream(StreamReply::Published(some)) = result {
                 appended.extend(some);
             }

@@ -82,6 +82,6 @@ impl Txn {
     /// the key: see [`Increment::number_in`]. Needs cluster format 5.
     #[must_use]
     pub fn increment(self, increment: Increment) -> Self {
-        self.push(TxnStep::Increment(increment))
+        self.step(TxnStep::Increment(increment))
     }
 }

@@ -21,10 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::queued_job::QueuedJobId;
-use atoll_api::released::{TxnOp, TxnStep};
 use atoll_api::{
     Command, CommandId, Compare, Expiry, KeyEnd, NewMessage, Op, PutOp, RangeQuery, Refused, Reply,
-    StreamStep, TxnResult, TxnStep as Step,
+    StreamStep, TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
 use atoll_client_connection::clock::millis;
@@ -75,8 +74,8 @@ pub struct Txn {
     current: usize,
     branch: Branch,
     compares: Vec<(usize, Compare)>,
-    then: Vec<(usize, Step)>,
-    otherwise: Vec<(usize, Step)>,
+    then: Vec<(usize, TxnStep)>,
+    otherwise: Vec<(usize, TxnStep)>,
     /// The deliveries acknowledged in each branch.
     acknowledged: Vec<(Branch, Arc<Settlement>)>,
     /// The keyspaces in which the acknowledged messages were delivered.
@@ -124,23 +123,14 @@ impl Keyspace {
     /// # Errors
     /// As [`Txn::commit`].
     pub async fn transact(&self, op: TxnOp) -> Result<TxnResponse, Failure> {
-        self.transact_op(op.into()).await
-    }
-
-    /// For nodes: as [`Keyspace::transact`], with all kinds of steps.
-    ///
-    /// # Errors
-    /// As [`Txn::commit`].
-    #[doc(hidden)]
-    pub async fn transact_op(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Failure> {
         self.decide(op).await.map_err(|it| it.0)
     }
 
-    /// For gateways: as [`Keyspace::transact_op`]. With an id, `op` goes undivided to the key's shard.
+    /// For gateways: as [`Keyspace::transact`]. With an id, `op` goes undivided to the key's shard.
     #[doc(hidden)]
     pub async fn carry_out_txn(
         &self,
-        mut op: atoll_api::TxnOp,
+        mut op: TxnOp,
         id: Option<(CommandId, Bytes)>,
     ) -> Result<Reply, Refused> {
         let Some((id, key)) = id else {
@@ -152,7 +142,7 @@ impl Keyspace {
             self.inner().drop_unsupported_reasons(step);
         }
         let has_names =
-            op.own_steps().filter_map(Step::on_stream).any(|it| it.job_name().is_some());
+            op.own_steps().filter_map(TxnStep::on_stream).any(|it| it.job_name().is_some());
         let spare = has_names.then(|| op.clone());
         let first = self.send_txn(op, id, &key).await;
         let without_growth = || {
@@ -163,12 +153,7 @@ impl Keyspace {
         retry_at_byte_quota(first, |it| it.as_mut().err().map(|it| &mut it.0), without_growth).await
     }
 
-    async fn send_txn(
-        &self,
-        op: atoll_api::TxnOp,
-        id: CommandId,
-        key: &Bytes,
-    ) -> Result<Reply, Refused> {
+    async fn send_txn(&self, op: TxnOp, id: CommandId, key: &Bytes) -> Result<Reply, Refused> {
         let op = match self.guard(Op::Txn(op)) {
             Op::Guarded(write) => return self.write_guarded_once(key, id, write).await,
             op => op,
@@ -183,7 +168,7 @@ impl Keyspace {
         }
     }
 
-    async fn decide(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Refused> {
+    async fn decide(&self, op: TxnOp) -> Result<TxnResponse, Refused> {
         let terms = Terms { user: self.user.as_deref(), ..Terms::until(self.deadline()) };
         let id = match self.bound_id {
             Some(id) => id,
@@ -222,11 +207,7 @@ impl Txn {
 
     /// Adds any step.
     #[must_use]
-    pub fn step(self, step: TxnStep) -> Self {
-        self.push(step.into())
-    }
-
-    fn push(mut self, step: Step) -> Self {
+    pub fn step(mut self, step: TxnStep) -> Self {
         match self.branch {
             Branch::Then => self.then.push((self.current, step)),
             Branch::Otherwise => self.otherwise.push((self.current, step)),
@@ -257,13 +238,13 @@ impl Txn {
     /// As [`Txn::put_with_ttl`], with the options of a put except `lease`.
     #[must_use]
     pub fn put_op_with_ttl(self, op: PutOp, ttl: Duration) -> Self {
-        self.push(Step::ExpiringPut(op, Expiry::After(millis(ttl))))
+        self.step(TxnStep::ExpiringPut(op, Expiry::After(millis(ttl))))
     }
 
     /// As [`Txn::put_op_with_ttl`], for a key that expires at `time`.
     #[must_use]
     pub fn put_op_until(self, op: PutOp, time: SystemTime) -> Self {
-        self.push(Step::ExpiringPut(op, expiry_at(time)))
+        self.step(TxnStep::ExpiringPut(op, expiry_at(time)))
     }
 
     /// Adds a delete.
@@ -290,7 +271,7 @@ impl Txn {
     /// out as a duplicate.
     #[must_use]
     pub fn publish(self, stream: impl Into<Bytes>, message: NewMessage) -> Self {
-        self.push(Step::Stream(StreamStep::Publish { stream: stream.into(), message }))
+        self.step(TxnStep::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
     /// As [`Txn::publish`], for a message that is due at `time` and has no delay. Needs
@@ -303,7 +284,7 @@ impl Txn {
         time: SystemTime,
     ) -> Self {
         let due = timestamp(time);
-        self.push(Step::Stream(StreamStep::PublishAt { stream: stream.into(), message, due }))
+        self.step(TxnStep::Stream(StreamStep::PublishAt { stream: stream.into(), message, due }))
     }
 
     /// Adds a step that cancels a job, as [`Stream::cancel_job`](crate::Stream::cancel_job) does. Its
@@ -311,7 +292,7 @@ impl Txn {
     /// steps still apply. Needs cluster format 6.
     #[must_use]
     pub fn cancel_job(self, stream: impl Into<Bytes>, job: QueuedJobId) -> Self {
-        self.push(Step::Stream(StreamStep::Cancel { stream: stream.into(), job }))
+        self.step(TxnStep::Stream(StreamStep::Cancel { stream: stream.into(), job }))
     }
 
     /// Adds a step that publishes a named job, as
@@ -319,14 +300,14 @@ impl Txn {
     /// [`Txn::publish`]. A transaction may use each name of a stream once. Needs cluster format 7.
     #[must_use]
     pub fn publish_named_job(self, stream: impl Into<Bytes>, job: NamedJob) -> Self {
-        self.push(Step::Stream(job.into_step(stream.into())))
+        self.step(TxnStep::Stream(job.into_step(stream.into())))
     }
 
     /// As [`Txn::cancel_job`], for the waiting jobs of a name. The result counts them. Needs cluster
     /// format 7.
     #[must_use]
     pub fn cancel_named_job(self, stream: impl Into<Bytes>, name: impl Into<Bytes>) -> Self {
-        self.push(Step::Stream(StreamStep::CancelNamed {
+        self.step(TxnStep::Stream(StreamStep::CancelNamed {
             stream: stream.into(),
             name: name.into(),
         }))
@@ -391,7 +372,7 @@ impl Txn {
         self.acknowledged.push((self.branch, delivery.settlement()));
         self.delivered_in.push(delivery.keyspace().clone());
         let current = self.current;
-        Self { current, ..self.keyspace(delivery.keyspace().name()).push(Step::Stream(step)) }
+        Self { current, ..self.keyspace(delivery.keyspace().name()).step(TxnStep::Stream(step)) }
     }
 
     /// Marks the deliveries of the executed branch as acknowledged.
@@ -441,7 +422,7 @@ impl Txn {
     /// Builds the plan, resolving keyspace names to ids.
     async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
         for (_, step) in self.then.iter().chain(&self.otherwise) {
-            if let Step::ExpiringPut(op, _) = step {
+            if let TxnStep::ExpiringPut(op, _) = step {
                 check_no_lease(op)?;
             }
         }
@@ -456,7 +437,7 @@ impl Txn {
             check_deliveries(&self.delivered_in, name, id)?;
             ids.push(id);
         }
-        let steps = |steps: &[(usize, Step)]| -> Vec<(KeyspaceId, Step)> {
+        let steps = |steps: &[(usize, TxnStep)]| -> Vec<(KeyspaceId, TxnStep)> {
             steps.iter().map(|(at, step)| (ids[*at], step.clone())).collect()
         };
         Ok(Plan {

@@ -351,7 +351,7 @@ async fn intent_without_an_anchor_is_aborted() {
         let (anchor, found) = (part_key(&client, anchor).await, part_key(&client, "default").await);
         let (txn, key) = (ABANDONED.into(), found.key.clone());
         let put = TxnStep::Put(PutOp { key: key.clone(), ..PutOp::default() });
-        let part = TxnOp { then: vec![put], ..TxnOp::default() }.into();
+        let part = TxnOp { then: vec![put], ..TxnOp::default() };
         let op = IntentOp::Prepare { txn, key, anchor: anchor.clone(), part, guards: Vec::new() };
         let prepare = Command::anonymous(Op::Intent(op));
         client.keyspace("default").carry_out(&found.key, prepare).await.unwrap();
@@ -501,7 +501,7 @@ async fn transaction_succeeds_once_a_full_shard_has_room() {
             txn,
             key,
             anchor: anchor.clone(),
-            part: TxnOp::default().into(),
+            part: TxnOp::default(),
             guards: Vec::new(),
         };
         let prepare = Command::anonymous(Op::Intent(op));

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use atoll_api::refusal::Refusal;
-use atoll_api::released::{TxnOp, TxnStep};
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation};
+use atoll_api::{TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, Feature};
 use bytes::Bytes;
 

@@ -1,7 +1,6 @@
 //! Describes changes of users for the audit log, without secrets.
 
-use atoll_api::released::TxnStep;
-use atoll_api::{KeyEnd, PutOp, TxnStep as Step};
+use atoll_api::{KeyEnd, PutOp, TxnStep};
 use atoll_base::Revision;
 
 use super::{
@@ -12,21 +11,14 @@ impl Auth {
     /// Describes what the steps of a transaction change in these users; empty if they write none.
     #[must_use]
     pub fn describe(&self, steps: &[TxnStep]) -> String {
-        self.describe_steps(&Vec::from_iter(steps.iter().cloned().map(Step::from)))
-    }
-
-    /// As [`Auth::describe`], for the steps of a command.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn describe_steps(&self, steps: &[Step]) -> String {
-        let change = |step: &Step| {
-            if let Step::Put(put) = step
+        let change = |step: &TxnStep| {
+            if let TxnStep::Put(put) = step
                 && put.key.starts_with(PREFIX.as_bytes())
             {
                 let what = self.describe_put(put);
                 return Some(format!("put {} ({what})", put.key.escape_ascii()));
             }
-            let Step::Delete(it) = step else { return None };
+            let TxnStep::Delete(it) = step else { return None };
             (it.key < PREFIX_END.as_bytes()).then(|| format!("delete {}", it.key.escape_ascii()))
         };
         Vec::from_iter(steps.iter().filter_map(change)).join(", ")

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::released::TxnStep;
+use atoll_api::TxnStep;
 use atoll_base::{Code, Failure, injected_bug};
 
 use super::{Action, Auth, AuthChange, Check, Level, OPEN_SUBJECTS, ROOT, Rights};

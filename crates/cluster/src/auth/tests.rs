@@ -16,7 +16,7 @@ fn permission(action: Action, prefix: &'static str) -> Permission {
 fn apply(auth: &mut Auth, change: &AuthChange) -> usize {
     let (txn, remaining) = change.plan(auth).unwrap();
     let revision = auth.revision.next();
-    for step in TxnOp::from(txn).then {
+    for step in txn.then {
         match step {
             TxnStep::Put(put) => auth.apply(&put.key, Some(&put.value), revision),
             TxnStep::Delete(delete) => auth.apply(&delete.key, None, revision),

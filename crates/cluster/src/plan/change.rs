@@ -72,8 +72,7 @@ impl Change {
                     return Err(Failure::new(Code::Unsupported, text));
                 }
                 let change = change.in_format(catalog.format())?;
-                let (txn, remaining) = change.plan(catalog.auth())?;
-                let mut txn = TxnOp::from(txn);
+                let (mut txn, remaining) = change.plan(catalog.auth())?;
                 if change.may_revoke() {
                     change.check_revocation(catalog.auth(), catalog.stream_subjects())?;
                     txn.compares.push(StreamSubjects::no_newer(catalog.revision()));

@@ -215,7 +215,7 @@ impl SessionAccess {
             Target::Delete(delete) => &[TxnStep::Delete(delete.clone())],
             _ => return,
         };
-        let change = self.login.access().auth().unwrap_or_default().describe_steps(steps);
+        let change = self.login.access().auth().unwrap_or_default().describe(steps);
         if !change.is_empty() {
             self.login.audit_change(CALL, &change);
         }

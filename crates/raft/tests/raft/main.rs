@@ -10,6 +10,5 @@ mod long_messages;
 mod paper;
 mod properties;
 mod quiesce;
-mod released_config;
 mod scripts;
 mod walk;

@@ -300,7 +300,7 @@ fn describe_records(steps: &[TxnStep], old: &Catalog) -> Option<Described> {
         StepTarget::Delete(delete) => Some(format!("delete {}", delete.key.escape_ascii())),
         StepTarget::Range(_) | StepTarget::Stream(_) | StepTarget::Txn(_) => None,
     };
-    let users = Some(old.auth().describe_steps(steps)).filter(|text| !text.is_empty());
+    let users = Some(old.auth().describe(steps)).filter(|text| !text.is_empty());
     let names = || Vec::from_iter(steps.iter().filter_map(name).take(EVENTS_MAX)).join(", ");
     let records = Some(users.unwrap_or_else(names)).filter(|text| !text.is_empty())?;
     Some(Described {

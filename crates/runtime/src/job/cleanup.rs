@@ -38,7 +38,7 @@ pub(super) async fn sweep(client: &Client, results: PathBuf, jobs: &Jobs, in_use
 async fn remove_outdated(keyspace: &Keyspace, jobs: &Jobs) -> Result<(), Failure> {
     for id in jobs.outdated(FINISHED_MAX) {
         if let Some(job) = jobs.get(id) {
-            keyspace.transact_op(plan::remove((id, job))).await?;
+            keyspace.transact(plan::remove((id, job))).await?;
         }
     }
     let newest = jobs.iter().map(|(id, _)| id.0).max().unwrap_or(0);

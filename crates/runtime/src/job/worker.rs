@@ -359,7 +359,7 @@ impl<'a> Worker<'a> {
 
     /// Runs a transaction and waits until the view includes it. False if a comparison failed.
     async fn transact(&mut self, txn: TxnOp) -> Result<bool, Failure> {
-        let done = self.keyspace.transact_op(txn).await?;
+        let done = self.keyspace.transact(txn).await?;
         if done.succeeded
             && let Err(failure) = self.feed.reach(done.revision).await
         {

@@ -66,7 +66,7 @@ async fn concurrent_changes_are_validated_in_turn() {
         let plan = atoll_cluster::plan::create_keyspace(&catalog, &KeyspaceSpec::new(name));
         let mut txn = plan.unwrap().txn;
         txn.compares = vec![when::missing("none")];
-        system.transact_op(txn)
+        system.transact(txn)
     };
     let (first, second) = tokio::join!(create("a"), create("b"));
     assert_ne!(first.is_ok(), second.is_ok(), "{first:?}, {second:?}");

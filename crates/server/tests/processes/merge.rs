@@ -35,7 +35,7 @@ async fn follow(watch: &mut Watch, seen: &mut BTreeMap<Bytes, u64>, count: u64) 
 async fn begin_merge(client: &Client, key: &str) {
     let catalog = client.newest_catalog().await.expect("it is read");
     let txn = plan::merge::begin(&catalog, "orders", key.as_bytes()).expect("it is planned");
-    let begun = client.keyspace("system").transact_op(txn.expect("two shards")).await;
+    let begun = client.keyspace("system").transact(txn.expect("two shards")).await;
     assert!(begun.expect("it is written").succeeded);
 }
 
@@ -291,7 +291,7 @@ async fn member_changes_wait_for_splits_and_merges() {
     };
     let catalog = client.newest_catalog().await.unwrap();
     let split = plan::split(&catalog, "orders", &"m".into()).unwrap().unwrap();
-    assert!(client.keyspace("system").transact_op(split.txn).await.unwrap().succeeded);
+    assert!(client.keyspace("system").transact(split.txn).await.unwrap().succeeded);
     done(&cluster, &["cluster", "add", "2"]).await;
     assert_eq!(members().await, [2, 2]);
 

@@ -231,9 +231,7 @@ async fn interrupted_creation_is_completed_and_nothing_outlives_its_keyspace() {
     for name in ["half", "taken"] {
         let catalog = client.newest_catalog().await.unwrap();
         let txn = plan::create(&catalog, ("shop", &name.into()), 2, Some(options));
-        assert!(
-            client.keyspace("system").transact_op(txn.unwrap().unwrap()).await.unwrap().succeeded
-        );
+        assert!(client.keyspace("system").transact(txn.unwrap().unwrap()).await.unwrap().succeeded);
     }
     eventually("one is completed and one removed", LONG, async || {
         match (shop.stream("half").partitions().await.len(), hidden(&client).await) {

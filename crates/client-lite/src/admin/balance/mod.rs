@@ -88,16 +88,6 @@ impl Client {
         Ok(())
     }
 
-    /// Records the zone of a node. Each node does so itself when it starts.
-    ///
-    /// # Errors
-    /// `NotFound`; otherwise as [`Client::balance`].
-    #[deprecated = "start the node with --zone"]
-    pub async fn set_zone(&self, node: NodeId, zone: &str) -> Result<(), Failure> {
-        let plan = |c: &Catalog| balance::update_node(c, node, |it| zone.clone_into(&mut it.zone));
-        self.change_if_needed(plan, self.default_deadline()).await
-    }
-
     /// Splits a keyspace now towards its [`KeyspacePolicy::target_shards`], as the balancer does
     /// within seconds. Does nothing without a target, or while balancing is off.
     ///

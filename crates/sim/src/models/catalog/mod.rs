@@ -160,7 +160,7 @@ impl World {
         let Sent { change, txn, .. } = sent;
         let now = self.history.len() - 1;
         let expected = self.history[now].1.after(change, &self.history[sent.exported_at].1);
-        let audited = self.catalog.auth().describe_steps(&txn.then);
+        let audited = self.catalog.auth().describe(&txn.then);
         match self.commit(txn) {
             Ok(true) => self.read_back()?,
             Ok(false) if sent.planned_at < now => return Ok(false),
