@@ -205,7 +205,7 @@ pub(crate) fn serve(
         .arg(format!("--peer-listen=127.0.0.1:{peer}"))
         .arg(format!("--http-listen=127.0.0.1:{http}"))
         .arg(format!("--bootstrap={bootstrap}"))
-        .arg("--log=warn");
+        .arg("--log-level=warn");
     command
 }
 

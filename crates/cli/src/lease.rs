@@ -187,8 +187,6 @@ async fn show(
         "lease": id_json(id.0),
         "ttl_ms": ttl,
         "remaining_ms": left,
-        // Deprecated alias of `remaining_ms`.
-        "left_ms": left,
         "attached": status.attached,
         "keys": keys,
     });

@@ -37,7 +37,7 @@ pub struct LockArgs {
     attempt: bool,
     /// Time to keep the lock unavailable after its holder's session expires, for resources that
     /// cannot check fencing tokens
-    #[arg(long = "lock-delay", alias = "delay", default_value = "0s")]
+    #[arg(long = "lock-delay", default_value = "0s")]
     #[arg(value_name = "TIME", value_parser = quantity::time)]
     delay: Duration,
     /// Show holders, with their user, host and session age, and waiters; also of etcd's locks

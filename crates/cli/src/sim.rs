@@ -55,7 +55,7 @@ pub struct SimArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=256))]
     jobs: u64,
     /// Inject a known bug to verify that the checkers detect it
-    #[arg(long = "inject-bug", alias = "plant", value_parser = parse_injected_bug)]
+    #[arg(long = "inject-bug", value_parser = parse_injected_bug)]
     bug: Option<ShellBug>,
     /// Trace lines to print before a failure [default: 40]
     #[arg(long)]

@@ -24,7 +24,6 @@ pub fn check_host(file: &Path) -> Vec<Finding> {
         Err(error) => return vec![Finding::bad("settings", error.to_string())],
     };
     let mut findings = vec![Finding::ok("settings", format!("{} is valid", file.display()))];
-    findings.extend(config.deprecated.iter().map(|text| Finding::warn("settings", text)));
     if config.insecure_listen {
         let text = "insecure_listen allows connections without TLS: use tls_dir instead";
         findings.push(Finding::warn("settings", text));

@@ -15,7 +15,6 @@ pub mod doctor;
 mod gateway;
 mod init;
 mod instance;
-mod log_targets;
 mod memory;
 mod open_files;
 mod remote_catalog;

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::instance::{Instance, Listeners};
 use crate::systemd::Notifier;
-use crate::{init, log_targets, memory, open_files};
+use crate::{init, memory, open_files};
 
 /// The flag of the container image's default command.
 const OR_TRIAL: &str = "or-trial";
@@ -173,9 +173,6 @@ async fn start(
     mut config: NodeConfig,
     starting: oneshot::Sender<()>,
 ) -> anyhow::Result<(Instance, StopSignals)> {
-    for warning in &config.deprecated {
-        tracing::warn!("{warning}");
-    }
     if config.insecure_listen {
         tracing::warn!(
             "insecure_listen: any client that reaches this node can read and write all data"
@@ -217,8 +214,7 @@ async fn reload_on(mut signals: Signal, tls: Option<Tls>) {
 pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     use tracing_subscriber::layer::SubscriberExt as _;
     use tracing_subscriber::util::SubscriberInitExt as _;
-    let directives = log_targets::with_current_names(&config.log_level);
-    let mut filter: tracing_subscriber::filter::Targets = directives.parse()?;
+    let mut filter: tracing_subscriber::filter::Targets = config.log_level.parse()?;
     if !["fjall", "lsm_tree"].iter().any(|name| config.log_level.contains(name)) {
         // The engine's library logs every file that it writes.
         let quiet = tracing::level_filters::LevelFilter::WARN;

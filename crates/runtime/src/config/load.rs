@@ -10,7 +10,6 @@ use atoll_transport::Tls;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::bootstrap::DEFAULT_PORTS;
-use super::deprecated::{self, REMOVED};
 use super::table::{Kind, NodeConfig, SETTINGS, SettingText};
 use super::{Bootstrap, Member};
 
@@ -94,10 +93,6 @@ pub fn matches_of(command: Command) -> Command {
                 .action(ArgAction::Set),
         });
     }
-    for name in deprecated::names() {
-        let arg = Arg::new(name).long(flag(name)).hide(true).num_args(0..=1);
-        command = command.arg(arg.default_missing_value("true").action(ArgAction::Set));
-    }
     command
 }
 
@@ -168,7 +163,7 @@ pub fn load_trial(
 /// # Errors
 /// The first name that begins with `ATOLL_` and means nothing.
 pub fn check_variables(names: impl IntoIterator<Item = String>) -> Result<(), ConfigError> {
-    let settings = SETTINGS.iter().map(|it| it.name).chain(deprecated::names()).map(variable);
+    let settings = SETTINGS.iter().map(|it| it.name).map(variable);
     let others = OTHER_VARIABLES.split_whitespace().map(variable);
     let known = Vec::from_iter(settings.chain(others));
     let is_unknown = |name: &String| {
@@ -223,25 +218,9 @@ fn gather(
         let image = || environment(DEFAULT_DATA).filter(|_| name == "data");
         flag().or_else(variable).or_else(file).or_else(|| Some((image()?, Source::Default)))
     };
-    for name in REMOVED {
-        if let Some((_, from)) = given(name) {
-            config.deprecated.push(format!("setting {name} from {from} has no effect any more"));
-        }
-    }
     for setting in SETTINGS {
         let name = setting.name;
-        let by_old_name = || {
-            let old = deprecated::old_name(name)?;
-            let (value, from) = given(old)?;
-            Some((old, value, from))
-        };
-        let value = match (given(name), by_old_name()) {
-            (None, Some((old, value, from))) => {
-                config.deprecated.push(format!("setting {old} from {from} is called {name} now"));
-                Some((value, from))
-            }
-            (value, _) => value.or_else(|| Some((setting.default?.to_owned(), Source::Default))),
-        };
+        let value = given(name).or_else(|| Some((setting.default?.to_owned(), Source::Default)));
         let allowed = setting.allowed;
         let Some((value, from)) = value else {
             let (flag, variable) = (flag(name), variable(name));
@@ -306,7 +285,7 @@ fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
     let mut values = BTreeMap::new();
     for (written, value) in table {
         let name = written.to_ascii_lowercase().replace('-', "_");
-        if !SETTINGS.iter().map(|s| s.name).chain(deprecated::names()).any(|known| known == name) {
+        if !SETTINGS.iter().any(|setting| setting.name == name) {
             let hint = if value.is_table() { "; the file has no sections" } else { "" };
             return Err(refuse(format!("there is no setting {written:?}{hint}")));
         }

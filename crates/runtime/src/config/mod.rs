@@ -7,7 +7,6 @@
 
 mod bootstrap;
 pub mod buckets;
-mod deprecated;
 mod load;
 mod retention;
 mod table;

@@ -84,8 +84,6 @@ pub struct NodeConfig {
     pub job_programs: bool,
     pub job_slots: usize,
     pub job_variables: Vec<String>,
-    /// Warnings about deprecated settings in use.
-    pub deprecated: Vec<String>,
     /// Each setting as text. Bug reports include them, so none is a secret.
     pub texts: Vec<SettingText>,
 }

@@ -154,27 +154,6 @@ fn every_setting_rejects_invalid_values() {
 }
 
 #[test]
-fn old_names_work_with_a_warning_and_removed_settings_are_ignored() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("a.toml");
-    std::fs::write(&file, "lane_queue_max = 100\ntxn_parts_max = 7\nlog = \"warn\"").unwrap();
-    let given = ["--config", file.to_str().unwrap(), "--log-segment-bytes=32MiB"];
-    let args = [&NEEDED[..], &given, &["--quiet-groups=true", "--one-thread", "auto"]].concat();
-    let environment = [("ATOLL_CALLS_IN_FLIGHT_MAX", "9"), ("ATOLL_LOG_LEVEL", "error")];
-    let config = load_with(&args, &environment).unwrap();
-    assert_eq!((config.requests_in_flight_max, config.txn_ops_max), (9, 7));
-    assert_eq!((config.wal_segment_bytes, &config.log_level[..]), (32 << 20, "error"));
-    let warned = |text: &str| config.deprecated.iter().any(|warning| warning == text);
-    assert!(warned("setting quiet_groups from the command line has no effect any more"));
-    assert!(warned(
-        "setting calls_in_flight_max from the environment is called \
-                    requests_in_flight_max now"
-    ));
-    assert_eq!(config.deprecated.len(), 6, "{:?}", config.deprecated);
-    assert!(load_with(&NEEDED, &[]).unwrap().deprecated.is_empty());
-}
-
-#[test]
 fn usual_spellings_are_accepted_or_refused_with_the_cause() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let load = |text: &str| {

@@ -84,7 +84,7 @@ pub use health::clock::Clock;
 pub use health::monitor::Fault;
 pub use in_process_endpoint::InProcessEndpoint;
 pub use limits::quotas::follow_quotas;
-pub use metrics::counts::{deprecated, described};
+pub use metrics::counts::described;
 pub use metrics::node_metrics::observe;
 pub use metrics::stream_stats::family;
 pub use node::{Node, StartError};

@@ -78,7 +78,7 @@ async fn leases_are_granted_kept_shown_listed_and_revoked() {
     let show = pb::LeaseShowRequest { keyspace, lease, keys: true, ..Default::default() };
     let shown = client.show_lease(show.clone()).await.expect("it lives").into_inner();
     assert_eq!((shown.attached, shown.keys), (1, vec!["leased".into()]));
-    assert!(shown.left_ms > 0 && shown.left_ms <= 60_000, "{}", shown.left_ms);
+    assert!(shown.remaining_ms > 0 && shown.remaining_ms <= 60_000, "{}", shown.remaining_ms);
     let list = pb::LeaseListRequest { keyspace: KEYSPACE.to_owned(), ..Default::default() };
     let listed = client.list_leases(list).await.expect("a list").into_inner().leases;
     assert_eq!(listed, [lease]);

@@ -62,7 +62,7 @@ async fn a_put_moves_the_histogram_of_every_stage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_counters_outlive_their_shards() {
-    const WON: &str = "atoll_raft_terms_led_total";
+    const WON: &str = "atoll_raft_elections_won_total";
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     client.keyspace("default").put("k", "v").await.unwrap();
@@ -80,8 +80,8 @@ async fn election_counters_outlive_their_shards() {
     assert!(last >= after, "{WON} went back from {after} to {last}");
     let text = body(&cluster, 1, "/metrics");
     for line in [
-        "# HELP atoll_raft_terms_led Elections won",
-        "# TYPE atoll_raft_terms_led counter",
+        "# HELP atoll_raft_elections_won Elections won",
+        "# TYPE atoll_raft_elections_won counter",
         "# TYPE atoll_raft_damaged counter",
         "atoll_raft_damaged_total 0",
     ] {
@@ -91,7 +91,7 @@ async fn election_counters_outlive_their_shards() {
 
 async fn wait_until_leading(cluster: &Cluster, shards: u64) {
     eventually(&format!("node 1 leads {shards} shards"), LONG, async || {
-        let leading = value(cluster, 1, "atoll_leading");
+        let leading = value(cluster, 1, "atoll_leader_replicas");
         if leading == shards { Ok(()) } else { Err(format!("it leads {leading}")) }
     })
     .await;

@@ -62,7 +62,7 @@ async fn wait_quiesced(cluster: &Cluster, nodes: &[usize], (messages, turns): (f
 /// Waits until `nodes` lead `shards` shards, using only metrics.
 async fn lead(cluster: &Cluster, nodes: &[usize], shards: u64) {
     eventually(&format!("{nodes:?} lead all shards"), LONG, async || {
-        let led = sum(cluster, nodes, "atoll_leading")?;
+        let led = sum(cluster, nodes, "atoll_leader_replicas")?;
         if led == shards { Ok(()) } else { Err(format!("they lead {led} of {shards}")) }
     })
     .await;
@@ -95,13 +95,13 @@ async fn idle_shards_quiesce_and_wake_on_write() {
     let limit = f64::from(shards);
     wait_quiesced(&cluster, &[1, 2, 3], (limit, limit)).await;
     let many = client.keyspace("many");
-    let before = sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics");
+    let before = sum(&cluster, &[1, 2, 3], "atoll_leader_replicas").expect("metrics");
     for key in 0..20_u8 {
         many.put(vec![key * 12], "v").await.expect("a quiesced shard accepts a write");
     }
     // They quiesce again with the same leaders.
     wait_quiesced(&cluster, &[1, 2, 3], (limit, limit)).await;
-    assert_eq!(sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics"), before);
+    assert_eq!(sum(&cluster, &[1, 2, 3], "atoll_leader_replicas").expect("metrics"), before);
     for key in 0..20_u8 {
         let value = many.get(vec![key * 12]).await.expect("a get");
         assert_eq!(value.expect("it is there").value, "v");

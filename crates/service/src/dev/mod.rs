@@ -74,17 +74,11 @@ pub struct DevArgs {
     #[arg(long, value_name = "PORT", requires = "nats_port")]
     nats_monitor_port: Option<u16>,
     /// Log level: error, warn, info, debug, trace
-    #[arg(long, alias = "log", env = "ATOLL_LOG_LEVEL")]
-    log_level: Option<String>,
+    #[arg(long, env = "ATOLL_LOG_LEVEL", default_value = "warn")]
+    log_level: String,
 }
 
 impl DevArgs {
-    /// The log level, falling back to the deprecated `ATOLL_LOG`.
-    fn log_level(&self) -> String {
-        let old = || std::env::var("ATOLL_LOG").ok();
-        self.log_level.clone().or_else(old).unwrap_or_else(|| "warn".to_owned())
-    }
-
     /// The nodes whose ports come before the console's. With regions it stays where `atoll dev
     /// isolate` looks for it by default.
     fn nodes_before_console(&self) -> u16 {
@@ -116,7 +110,7 @@ pub fn run(args: &DevArgs, context: Option<(String, Vec<String>)>) -> anyhow::Re
     };
     let folder = args.data.as_deref().or(temporary.as_ref().map(tempfile::TempDir::path));
     let folder = folder.context("there is a data folder")?;
-    let defaults = defaults(&args.log_level())?;
+    let defaults = defaults(&args.log_level)?;
     start_logging(&defaults)?;
     let threads = if args.nodes == Some(1) { defaults.network_threads() } else { NETWORK_THREADS };
     NetworkThreads::run(threads, async {
@@ -203,7 +197,7 @@ fn configure(args: &DevArgs, i: u16, folder: &Path) -> anyhow::Result<NodeConfig
     else {
         bail!("port {} is too high for {} nodes of three ports each", args.port, i + 1);
     };
-    let mut config = defaults(&args.log_level())?;
+    let mut config = defaults(&args.log_level)?;
     config.nats_listen = optional_address("--nats-port", args.nats_port, i)?;
     config.nats_monitor_listen =
         optional_address("--nats-monitor-port", args.nats_monitor_port, i)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use atoll_gateway::site::resident_bytes;
-use atoll_runtime::driver::{NodeContext, deprecated, described};
+use atoll_runtime::driver::{NodeContext, described};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -55,7 +55,7 @@ impl Collector for NodeCollector {
         ]
         .map(|(name, help, counter)| (name, help, counter.load(Ordering::Relaxed)));
         let raft = ctx.raft_counts.sum();
-        let raft = described(&raft).into_iter().chain(deprecated(&raft));
+        let raft = described(&raft);
         for (name, help, value) in counters.into_iter().chain(subjects).chain(raft) {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(

@@ -101,26 +101,6 @@ pub fn described(c: &Counters) -> [(&'static str, &'static str, u64); 21] {
     ]
 }
 
-/// Deprecated names, each with its replacement.
-const RENAMED: [(&str, &str); 7] = [
-    ("raft_changes", "raft_membership_changes"),
-    ("raft_damaged", "raft_log_corruptions"),
-    ("raft_quieted", "raft_quiesced"),
-    ("raft_quorums_lost", "raft_check_quorum_failures"),
-    ("raft_replaced", "raft_log_truncations"),
-    ("raft_terms_led", "raft_elections_won"),
-    ("raft_transfers_given_up", "raft_transfers_timed_out"),
-];
-
-/// The renamed counters under their deprecated names.
-pub fn deprecated(all: &Counters) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-    let described = described(all);
-    RENAMED.iter().filter_map(move |(old, new)| {
-        let (_, help, value) = described.iter().find(|(name, ..)| name == new)?;
-        Some((*old, *help, *value))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -160,7 +140,6 @@ mod tests {
         let metrics = described(&counters).map(|(name, _, value)| (name.to_owned(), value));
         let wanted: Vec<_> = counters.all().map(|(name, n)| (format!("raft_{name}"), n)).collect();
         assert_eq!(metrics.as_slice(), wanted);
-        assert_eq!(deprecated(&counters).count(), RENAMED.len());
     }
 
     #[test]
@@ -169,7 +148,7 @@ mod tests {
         let named: BTreeSet<_> =
             text.split('`').filter(|word| word.starts_with("atoll_raft_")).collect();
         let counters = Counters::default();
-        let reported = described(&counters).into_iter().chain(deprecated(&counters));
+        let reported = described(&counters).into_iter();
         let reported: Vec<_> = reported.map(|(name, ..)| format!("atoll_{name}_total")).collect();
         assert_eq!(named, reported.iter().map(String::as_str).collect());
     }

@@ -143,12 +143,6 @@ impl Metrics {
             etcd_writes_pending: Gauge::default(),
             etcd_writes_failed: Counter::default(),
         };
-        // Deprecated names.
-        r.register("calls", "Requests accepted", this.requests.clone());
-        r.register("calls_refused", "Requests rejected on arrival", this.requests_rejected.clone());
-        r.register("answers", "Responses sent", this.responses.clone());
-        r.register("origins", "Open sessions and in-process callers", this.callers.clone());
-        r.register("leading", "Shards led by this node", this.leader_replicas.clone());
         (this, registry)
     }
 
