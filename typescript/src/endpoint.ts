@@ -60,6 +60,8 @@ export class Endpoint {
   /** When the first attempt began that has failed since then. */
   #failingSince: number | undefined;
   #patienceMs = PATIENCE_MS;
+  /** Whether the last call that has failed was still waiting for DNS. */
+  #isLookingUp = false;
   /** The calls in progress that were sent alone. A replaced channel stays open for its calls. */
   readonly #callsAlone = new Map<grpc.Client, number>();
   #isClosed = false;
@@ -128,6 +130,8 @@ export class Endpoint {
       signal?.throwIfAborted();
       if ((silentMs ?? 0) <= attempt.timeoutMs) throw this.#errorOf(error as grpc.ServiceError, performance.now());
       this.#onSilence(performance.now() - attempt.timeoutMs);
+      // A silent stream does not tell what it has waited for, so only a call can renew that.
+      this.#isLookingUp = false;
       throw timedOut(`node ${this.#address} has sent nothing for ${attempt.timeoutMs} ms`);
     } finally {
       stopListening();
@@ -181,6 +185,7 @@ export class Endpoint {
   #onResponse(): void {
     this.#heardAt = this.answeredAt = performance.now();
     this.#failingSince = undefined;
+    this.#isLookingUp = false;
     this.#patienceMs = PATIENCE_MS;
     this.#streams.onResponse(this.#heardAt);
   }
@@ -189,7 +194,8 @@ export class Endpoint {
   #onSilence(began: number): void {
     this.silentAt = performance.now();
     this.#failingSince = Math.max(this.#heardAt, Math.min(this.#failingSince ?? began, began));
-    if (this.#isClosed || this.silentAt - this.#failingSince < this.#patienceMs) return;
+    // A new channel would begin a slow lookup again.
+    if (this.#isClosed || this.#isLookingUp || this.silentAt - this.#failingSince < this.#patienceMs) return;
     this.#heardAt = this.silentAt;
     this.#failingSince = undefined;
     this.#patienceMs = Math.min(2 * this.#patienceMs, PATIENCE_MS_MAX);
@@ -228,9 +234,8 @@ export class Endpoint {
     if (status.code === grpc.status.OUT_OF_RANGE) {
       return AtollError.from({ code: "too_large", message });
     }
-    // A new channel would begin a slow lookup again.
-    if (details.includes("waiting for name resolution")) this.silentAt = performance.now();
-    else this.#onSilence(began);
+    this.#isLookingUp = details.includes("waiting for name resolution");
+    this.#onSilence(began);
     if (status.code === grpc.status.DEADLINE_EXCEEDED) return timedOut(message, "maybe");
     // With these messages, grpc-js reports a call that it has not sent.
     if (/^(No connection established|Name resolution failed|Channel closed before call started)/.test(details)) {

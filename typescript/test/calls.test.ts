@@ -269,14 +269,21 @@ for (const old of ["refuses", "is silent"]) {
 
 test("a client reaches a node whose name takes long to resolve", async (context) => {
   const port = node.split(":")[1];
-  // The first lookup ends only after the client has begun to replace its channel, and no other ends.
-  const lookups: (() => void)[] = [];
-  context.mock.method(dns.promises, "lookup", async () => {
-    await new Promise<void>((resolve) => lookups.push(resolve) > 1 && lookups[0]?.());
+  // The lookup outlasts the time after which the client replaces a silent channel.
+  const answer = Promise.withResolvers<undefined>();
+  const lookup = context.mock.method(dns.promises, "lookup", async () => {
+    await answer.promise;
     return [{ address: "127.0.0.1", family: 4 }];
   });
+  using trips = new RoundTrips();
+  const began = performance.now();
+  trips.intercept = () => {
+    if (performance.now() - began > 3000) answer.resolve(undefined);
+    return Promise.resolve();
+  };
   await using db = await cluster.connect({ endpoints: `db.invalid:${port}` });
   await db.keyspace().put("slow name", "");
+  assert.equal(lookup.mock.callCount(), 1);
 });
 
 test("a stream outlasts the failures of some of its calls", async () => {

@@ -52,7 +52,7 @@ checks:
   soak     new seeds, generated input, applications and Spark: [--minutes 20] [--seed N]
 
 parts of the gates:
-  tidy     dependencies between crates and modules, links in documents, the released Rust API
+  tidy     dependencies between crates and modules, links in documents
   doc      rustdoc of the workspace, warnings denied
   long     the tests with real processes and the simulations: [NAME...]
   walk     ten million steps of the consensus core's random walk

@@ -211,7 +211,8 @@ impl TxnOp {
     }
 }
 
-/// One step of a transaction.
+/// One step of a transaction. A release may add variants, here and in [`StreamStep`], so a program's
+/// `match` needs a wildcard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnStep {
     /// Sets a key; a transaction may set a key once.

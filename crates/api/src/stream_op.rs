@@ -417,6 +417,7 @@ pub enum StreamStep {
     },
     /// In an intent, it takes the place of a named job that this job has kept out. No worker gets
     /// this job until the intent is resolved. Clients can't send it. Since format 7.
+    #[doc(hidden)]
     KeepJob {
         /// The stream.
         stream: Bytes,

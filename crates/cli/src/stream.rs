@@ -403,6 +403,7 @@ fn info_json(
             "waiting": consumer.waiting,
             "held": consumer.held,
             "retrying": consumer.paused,
+            "paused": consumer.paused,
             "delayed": consumer.delayed,
             "spent": consumer.spent,
             "lost": consumer.lost,

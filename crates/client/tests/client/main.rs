@@ -1,4 +1,4 @@
-//! The client library against a fake cluster, and its released API.
+//! The client library against a fake cluster.
 
 mod backup_series;
 mod fake;

@@ -82,8 +82,8 @@ async fn election_counters_outlive_their_shards() {
     for line in [
         "# HELP atoll_raft_elections_won Elections won",
         "# TYPE atoll_raft_elections_won counter",
-        "# TYPE atoll_raft_damaged counter",
-        "atoll_raft_damaged_total 0",
+        "# TYPE atoll_raft_log_corruptions counter",
+        "atoll_raft_log_corruptions_total 0",
     ] {
         assert!(text.lines().any(|l| l == line), "{line}: {text}");
     }

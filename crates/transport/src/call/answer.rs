@@ -271,7 +271,7 @@ fn decode_status(wire: pb::StatusResponse) -> Result<ReplicaStatus, Failure> {
         term: Term(wire.term),
         leader: (wire.leader != 0).then_some(NodeId(wire.leader)),
         state: known_state(&wire.state),
-        waits_for: wire.waiting_for,
+        waits_for: wire.waits_for,
         persisted_index: LogIndex(wire.persisted_index),
         shape_epoch: Epoch(wire.shape_epoch),
         first_index: LogIndex(wire.first_index),

@@ -179,6 +179,7 @@ pub fn encode_lease_status(status: LeaseStatus) -> pb::LeaseShowResponse {
     pb::LeaseShowResponse {
         lease: status.id.0,
         ttl_ms: millis(status.ttl),
+        left_ms: millis(status.left),
         remaining_ms: millis(status.left),
         attached: status.attached,
         keys: status.keys,
@@ -192,7 +193,7 @@ pub(super) fn decode_lease_status(wire: pb::LeaseShowResponse) -> ResponseBody {
         id: LeaseId(wire.lease),
         ttl: Duration::from_millis(wire.ttl_ms),
         // A node of the first release fills the old field only.
-        left: Duration::from_millis(wire.remaining_ms),
+        left: Duration::from_millis(wire.remaining_ms.max(wire.left_ms)),
         attached: wire.attached,
         keys: wire.keys,
     };
