@@ -182,7 +182,8 @@ async fn engine_bit_flip_rebuilds_the_replica() {
     let [program, upgrade] = ["atoll", "upgrade"].map(|name| installed.path().join(name));
     std::fs::hard_link(env!("CARGO_BIN_EXE_atoll"), &program).unwrap();
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_atoll"), &upgrade).unwrap();
-    scene.cluster.start_old_node(scene.victim, &program);
+    let args = scene.cluster.args(scene.victim);
+    scene.cluster.start_node_with(scene.victim, &program, &args);
     scene.cluster.node_ready(scene.victim).await;
     std::fs::rename(&upgrade, &program).unwrap();
     // As leader it reads the damaged table and restarts. The others continue.

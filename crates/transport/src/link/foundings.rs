@@ -8,6 +8,9 @@ use atoll_wire::peer_v1::Hello;
 
 /// How a refusal begins if its node has a founding id and is sure that the peer does not share it.
 pub(super) const FOREIGN: &str = "peer link refused by another cluster";
+/// How a refusal ends if the two nodes have different cluster ids.
+pub(super) const OTHER_CLUSTER: &str =
+    "(the bootstrap lists differ, or a data folder of another cluster is in use)";
 
 /// What a node knows about founding ids.
 #[derive(Default, Debug)]

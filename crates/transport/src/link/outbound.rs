@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
-use super::foundings::{FOREIGN, Foundings};
+use super::foundings::{FOREIGN, Foundings, OTHER_CLUSTER};
 use super::generations::Generations;
 use super::liveness::Liveness;
 use super::partners::{KeepaliveRate, Partners};
@@ -420,8 +420,8 @@ impl Owner {
             let text = error.to_string();
             if reported != text {
                 let traffic = self.traffic.name();
-                // A node that restarts is routine. A refusal shows a wrong address or setting.
-                if matches!(error, LinkError::Refused(_)) {
+                // Other causes are routine while nodes start and stop.
+                if text.starts_with(FOREIGN) || text.ends_with(OTHER_CLUSTER) {
                     tracing::warn!(peer = %self.to, %address, traffic, error = %text,
                         "peer link is down, connecting again");
                 } else {

@@ -28,6 +28,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::founding::IsNew;
+use super::foundings::OTHER_CLUSTER;
 use super::liveness::Liveness;
 use super::outbound::Links;
 use super::partners::{KeepaliveRate, Partners};
@@ -402,7 +403,7 @@ impl Receiver {
         if hello.cluster != us.cluster {
             return Err(Ended::Refused(format!(
                 "peer link refused: node {} belongs to cluster {:016x}, node {} to cluster {:016x} \
-                 (the bootstrap lists differ, or a data folder of another cluster is in use)",
+                 {OTHER_CLUSTER}",
                 hello.from, hello.cluster, us.node, us.cluster
             )));
         }

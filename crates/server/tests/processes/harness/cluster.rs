@@ -237,9 +237,13 @@ impl Cluster {
     pub(crate) fn start_old_node(&mut self, node: usize, binary: &Path) {
         let old_name = |flag: &String| flag.replace("--wal-segment", "--log-segment");
         let args: Vec<_> = self.args(node).iter().map(old_name).collect();
+        self.start_node_with(node, binary, &args);
+    }
+
+    /// Starts a node with another program and these arguments.
+    pub(crate) fn start_node_with(&mut self, node: usize, binary: &Path, args: &[String]) {
         let name = format!("node-{node}");
-        self.nodes[node - 1] =
-            Some(Process::start_binary(binary, self.folder(), &name, &args, &[]));
+        self.nodes[node - 1] = Some(Process::start_binary(binary, self.folder(), &name, args, &[]));
     }
 
     pub(crate) fn start_all(&mut self) {
