@@ -110,6 +110,7 @@ async fn serve_names(
         let Some(answer) = answer_to(&query, &names.lock().expect("no panic")) else { continue };
         let socket = socket.clone();
         answers.spawn(async move {
+            // The delay is the fault under test. No assertion waits for it.
             tokio::time::sleep(delay).await;
             socket.send_to(&answer, caller).await
         });

@@ -20,6 +20,8 @@ struct Machine {
     join_revision: Option<Revision>,
     /// A transaction on its way to the leader.
     sent: Option<TxnOp>,
+    /// The record that it has last planned to write.
+    wanted: Option<NodeRecord>,
     is_refused: bool,
     has_joined: bool,
 }
@@ -53,10 +55,14 @@ impl Machine {
     /// Delivers the transaction that was sent, or else plans the next one.
     fn step(&mut self, world: &mut World, record: NodeRecord) -> Result<(), String> {
         let Some(txn) = self.sent.take() else {
-            let plan = match self.join_revision {
+            self.wanted = self.join_revision.map(|revision| record.with_join_revision(revision));
+            let plan = match &self.wanted {
                 None => begin_join(&world.catalog, ID).map(Some),
-                Some(revision) => put_node(&world.catalog, &record.with_join_revision(revision)),
+                Some(wanted) => put_node(&world.catalog, wanted),
             };
+            if matches!(plan, Ok(None)) {
+                self.check_record(world)?;
+            }
             self.is_refused |= plan.is_err();
             self.sent = plan.unwrap_or_default();
             return Ok(());
@@ -64,7 +70,16 @@ impl Machine {
         if world.commit(&txn).map_err(|failure| failure.to_string())? {
             self.has_joined = self.join_revision.is_some();
             self.join_revision.get_or_insert(world.shard.state.revision());
+            self.check_record(world)?;
         }
         Ok(())
+    }
+
+    /// The catalog has the record that this machine has written, or has found no need to write.
+    fn check_record(&self, world: &World) -> Result<(), String> {
+        let fields = |it: &NodeRecord| (it.join_revision(), it.nats_address(), it.founding());
+        let (found, wanted) =
+            (world.catalog.node(ID).map(fields), self.wanted.as_ref().map(fields));
+        agree(&found, &wanted, || format!("the record of {self:?}"))
     }
 }
