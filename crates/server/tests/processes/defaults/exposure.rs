@@ -129,7 +129,13 @@ async fn names_of_streams_and_whole_keys_need_a_permission() {
         "a-token-of-alice",
     );
     assert_eq!(root.middle_key("default").await.unwrap(), "session/b");
-    assert!(sh.does(&format!("cluster slow {ROOT}")).contains("token-of-alice"));
+    // A small put can take less than a millisecond.
+    eventually("a put is slow", LONG, async || {
+        keys.put("session/a-token-of-alice", vec![0; 1 << 20]).await.unwrap();
+        let slow = sh.does(&format!("cluster slow {ROOT}"));
+        if slow.contains("token-of-alice") { Ok(()) } else { Err(slow) }
+    })
+    .await;
 
     // "root:correct-horse"
     let login = "authorization: Basic cm9vdDpjb3JyZWN0LWhvcnNl\r\nconnection: close\r\n";
