@@ -84,9 +84,19 @@ async fn longer_bootstrap_list_founds_no_second_cluster() {
     list.truncate(list.find(',').unwrap());
     let single = Process::start(cluster.folder(), "single", &args);
     await_put(&cluster).await;
+    // While that node is down, the others can't know that it has a cluster.
+    drop(single);
     for node in [2, 3] {
         cluster.start_node(node);
     }
+    eventually("the new nodes wait for node 1 alone", LONG, async || {
+        let said = [2, 3].map(|node| cluster.node(node).said()).concat();
+        let is_only =
+            |line: &str| line.matches("node ").count() == 2 && line.contains("from node 1");
+        if said.lines().any(is_only) { Ok(()) } else { Err(said) }
+    })
+    .await;
+    let single = Process::start(cluster.folder(), "single", &args);
     for node in [2, 3] {
         assert_eq!(cluster.node(node).exit_code(LONG).await, 1);
         let (said, join) =

@@ -29,12 +29,18 @@ async fn keys(cluster: &Cluster) -> Vec<atoll_client::Bytes> {
         .collect()
 }
 
+/// Replaces the folder of a node with the one that the test has set aside.
+fn put_folder_back(cluster: &Cluster, node: usize) {
+    std::fs::remove_dir_all(cluster.data(node)).expect("the folder");
+    std::fs::rename(cluster.data(node + 10), cluster.data(node)).expect("the earlier folder");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_stays_out_of_a_new_cluster() {
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["put", "old", "1"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
-    for node in [2, 3] {
+    for node in cluster.all() {
         std::fs::rename(cluster.data(node), cluster.data(node + 10)).unwrap();
         cluster.start_node(node);
     }
@@ -42,14 +48,13 @@ async fn survivor_stays_out_of_a_new_cluster() {
     for _ in 0..5 {
         done(&cluster, &["put", "new", "1"]).await;
     }
+    cluster.kill_node(1);
+    put_folder_back(&cluster, 1);
     expect_refusal(&mut cluster, 1, "another cluster runs at the addresses of nodes 2, 3").await;
-    let (code, report) = cluster.run(&["doctor"]).await;
-    assert!(code == 3 && report.contains("bad   identity: node 1"), "{report}");
     assert_eq!(keys(&cluster).await, ["new"]);
 
     [2, 3].into_iter().for_each(|node| cluster.kill_node(node));
-    std::fs::remove_dir_all(cluster.data(2)).unwrap();
-    std::fs::rename(cluster.data(12), cluster.data(2)).unwrap();
+    put_folder_back(&cluster, 2);
     [1, 2].into_iter().for_each(|node| cluster.start_node(node));
     cluster.ready().await;
     expect_refusal(&mut cluster, 3, "another cluster runs at the addresses of nodes 1, 2").await;
@@ -74,11 +79,13 @@ async fn folder_without_its_log_or_identity_is_refused() {
 async fn survivor_of_format_2_stays_out_of_a_new_cluster() {
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-2-killed", cluster.folder());
-    for node in [2, 3] {
-        std::fs::remove_dir_all(cluster.data(node)).unwrap();
+    for node in cluster.all() {
+        std::fs::rename(cluster.data(node), cluster.data(node + 10)).unwrap();
         cluster.start_node(node);
     }
     cluster.ready().await;
+    cluster.kill_node(1);
+    put_folder_back(&cluster, 1);
     // As if both clusters had the same ports.
     let path = cluster.data(1).join("IDENTITY");
     let [old, new] = [1, 2].map(|node| identity(&cluster, node, "cluster"));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll_client::{Client, NodeId, Role, ShardId};
 
 use crate::harness::{Cluster, Load, Process, done, eventually, leader, sized};
+use crate::torture::links::Links;
 
 const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(60);
@@ -346,13 +347,25 @@ async fn new_keyspace_avoids_a_node_that_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_initial_member_joins() {
-    let mut cluster = Cluster::prepare(3, &[]);
-    cluster.start_node(1);
-    cluster.start_node(2);
-    cluster.ready().await;
+    let (mut cluster, mut links) = (Cluster::prepare(3, &[]), Links::open(&[]).await.unwrap());
+    for node in cluster.all() {
+        links.add(node, cluster.peer_address(node)).await.unwrap();
+        cluster.tell_peer_port(node, links.port(node));
+    }
+    // Node 3 tells the others that it is new, but can't ask them in turn.
+    let from_late_node = vec![(3, 1), (3, 2)];
+    links.cut(&from_late_node);
+    for node in cluster.all() {
+        cluster.start_node(node);
+        links.started(node, cluster.node(node).id());
+    }
+    cluster.node_ready(1).await;
+    cluster.node_ready(2).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");
-    cluster.start_node(3);
+    let (code, report) = cluster.run(&["doctor"]).await;
+    assert!(code == 3 && report.contains("bad   identity: node 3"), "{report}");
+    links.mend(&from_late_node);
     cluster.node_ready(3).await;
     // Once it has caught up, another node may fail.
     eventually("node 3 has caught up", LONG, async || {

@@ -244,10 +244,9 @@ async fn idle_connections_do_not_delay_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_of_another_cluster_is_refused() {
-    let mut cluster = Cluster::prepare(3, &[]);
-    cluster.start_node(1);
-    cluster.start_node(2);
-    cluster.ready().await;
+    let mut cluster = Cluster::start(3, &[]).await;
+    cluster.kill_node(3);
+    std::fs::remove_dir_all(cluster.data(3)).expect("its folder");
     // The third node has the same bootstrap list but another cluster name.
     let mut args = cluster.args(3);
     args.push("--cluster-name=foreign".to_owned());

@@ -5,12 +5,12 @@
 //! acknowledged (known failure T3). So a node with a new folder first probes the other initial
 //! members. Until the check passes it has no replicas, does not vote and follows no catalog.
 //!
-//! - **BOOT-1** If a majority of the list (including this node) is empty and no responding peer has
-//!   data, nothing can have been lost: the cluster is bootstrapped.
+//! - **BOOT-1** If every node of the list is empty, the cluster is bootstrapped. A majority is not
+//!   enough: a node that is down may have the data of this cluster, or be a cluster of its own.
 //! - **BOOT-2** If a peer has data, the leader's catalog decides. Every node marks its own record
 //!   once it has been a member ([`Incarnation`] 1). If marked, this node lost its folder and stops
 //!   with instructions. Otherwise it marks its record, and only then votes.
-//! - **BOOT-3** If too few peers respond, the node waits and logs the reason. If one has another
+//! - **BOOT-3** If a peer does not respond, the node waits and logs the reason. If one has another
 //!   cluster, the node stops: the clients of these addresses would be divided between the two.
 //!
 //! A node that bootstraps the cluster votes in shard 1 before it can mark its record, but in no
@@ -69,7 +69,7 @@ enum Probe {
     AllEmpty,
     /// A peer has data (BOOT-2).
     HasData,
-    /// Too few peers responded (BOOT-3).
+    /// A peer did not respond (BOOT-3).
     Unknown(String),
     /// This peer has another cluster, and said this (BOOT-3).
     OtherCluster(NodeId, String),
@@ -127,7 +127,7 @@ async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -
             (node, ask_founding(&address, identity, tls.as_ref(), PROBE_TIMEOUT).await)
         });
     }
-    let (mut new, mut silent, mut foreign) = (1, Vec::new(), None);
+    let (mut new, mut silent, mut foreign) = (0, Vec::new(), None);
     while let Some(answer) = probes.join_next().await {
         match answer {
             Ok((_, Ok(true))) => new += 1,
@@ -142,11 +142,12 @@ async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -
     if let Some(foreign) = foreign {
         return foreign;
     }
-    if new > others.len().div_ceil(2) {
+    if new == others.len() {
         return Probe::AllEmpty;
     }
     silent.sort();
-    Probe::Unknown(format!("a response from {}", silent.join(", ")))
+    let silent = silent.join(", ");
+    Probe::Unknown(format!("a response from {silent}; a new cluster needs all nodes of bootstrap"))
 }
 
 /// Fetches the latest catalog from the leader of shard 1.

@@ -111,7 +111,8 @@ impl NodeContext {
         } else if let Some(fault) = self.disabling_fault() {
             return Some(fault);
         } else if !ready.is_bootstrapped {
-            "the cluster is not bootstrapped yet: a majority of the initial members must be up"
+            "this node has no catalog yet: a new cluster needs all of its initial members, and \
+             later a majority"
         } else {
             return None;
         };
