@@ -50,7 +50,7 @@ spec:
   serviceName: atoll
   replicas: 3
   ordinals: {start: 1}
-  # No node is ready before a majority runs.
+  # No node of a new cluster is ready before all run.
   podManagementPolicy: Parallel
   # With Parallel, a rolling update may stop a second pod while one is down. See docs/install.md.
   updateStrategy: {type: OnDelete}

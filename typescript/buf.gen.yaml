@@ -10,6 +10,7 @@ inputs:
       - atoll.v1.Subjects
       - atoll.v1.Auth
       - atoll.v1.Calls
+      - atoll.v1.Admin.ClusterStatus
       - atoll.v1.Admin.CreateKeyspace
       - atoll.v1.Admin.DescribeKeyspace
       - atoll.v1.Admin.ListKeyspaces

@@ -11,14 +11,10 @@ T = TypeVar("T")
 SECONDS_MAX = 100 * 365 * 24 * 3600
 
 
-class NegativeNumber(ValueError, OverflowError):
-    """Also an OverflowError, because earlier releases raised that."""
-
-
 def check_not_negative(**numbers: int | None) -> None:
     for name, number in numbers.items():
         if isinstance(number, int) and number < 0:
-            raise NegativeNumber(f"{name} is {number}, but must be 0 or more")
+            raise ValueError(f"{name} is {number}, but must be 0 or more")
 
 
 def having(attribute: str, value: T, rule: str) -> T:

@@ -16,7 +16,7 @@ from conftest import ATOLL, Node, free_addresses
 import atoll
 
 LONG = 60
-PAGE = Path(__file__).parents[2] / "docs/job-queue.md"
+PAGE = Path(__file__).parents[2] / "docs/managing-jobs.md"
 
 
 def test_increment_has_bounds_and_is_a_step(db, keys):

@@ -1,7 +1,7 @@
 // Decides when the calls to a node go into a stream.
 //
-// A stream is opened once calls come in quick succession. Until it is open, and with older nodes or
-// proxies that can't stream, each call is sent alone.
+// A stream is opened once calls come in quick succession. Until it is open, and with proxies that
+// can't stream, each call is sent alone.
 //
 // A stream that is due takes calls until its successor is open. Then it is retired, and ends with its last
 // call. A call follows another only in the same stream, so otherwise it waits for that call's reply.
@@ -10,7 +10,6 @@ import * as grpc from "@grpc/grpc-js";
 
 import { type Attempt, CallStream, IDLE_MS, type StreamOwner } from "./call-stream.js";
 import { Kv, Streams } from "./methods.js";
-import { ignore } from "./waiting.js";
 
 /** Their requests and responses are usually small. */
 const METHODS = [
@@ -28,10 +27,6 @@ const RETIRED_MAX = 8;
 /** The pause after a stream has failed. It doubles while none can be opened. */
 const PAUSE_MS = 1000;
 const PAUSE_MS_MAX = 60_000;
-const CHECK_MS_MAX = 2000;
-const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
-/** A `HealthCheckRequest`: field 1 with the 14 bytes of the service's name. */
-const HEALTH_REQUEST = Buffer.from("\x0a\x0eatoll.v1.Calls");
 
 type Owner = Pick<StreamOwner, "onResponse" | "isBusy" | "errorOf"> & { channel(): grpc.ChannelInterface };
 
@@ -45,9 +40,6 @@ export class CallStreams {
   readonly #retired = new Set<CallStream>();
   /** The channel whose connection is being watched. */
   #watched: grpc.ChannelInterface | undefined;
-  /** The health check that is in progress. */
-  #check: ReturnType<grpc.ChannelInterface["createCall"]> | undefined;
-  #isSupported = false;
   #calls = 0;
   #activeAt = -Infinity;
   #pauseMs = PAUSE_MS;
@@ -76,9 +68,8 @@ export class CallStreams {
     const now = performance.now();
     this.#calls = now - this.#activeAt < IDLE_MS ? this.#calls + 1 : 1;
     this.#activeAt = now;
-    if (this.#calls < CALLS_MIN || this.#check || now < this.#pausedUntil) return undefined;
-    if (this.#isSupported) this.#stream = this.#open(metadata);
-    else this.#checkSupport(metadata);
+    if (this.#calls < CALLS_MIN || now < this.#pausedUntil) return undefined;
+    this.#stream = this.#open(metadata);
     return undefined;
   }
 
@@ -94,26 +85,7 @@ export class CallStreams {
 
   close(): void {
     this.leave();
-    this.#check?.cancelWithStatus(grpc.status.CANCELLED, "closed");
     this.#pausedUntil = Infinity;
-  }
-
-  /** Any client may check health. An older node would write a refusal of the stream to its audit log. */
-  #checkSupport(metadata: grpc.Metadata): void {
-    const call = this.#owner.channel().createCall(HEALTH_CHECK, Date.now() + CHECK_MS_MAX, null, null, null);
-    this.#check = call;
-    call.start(new grpc.Metadata(), {
-      onReceiveMetadata: ignore,
-      onReceiveMessage: () => call.startRead(),
-      onReceiveStatus: ({ code }) => {
-        this.#check = undefined;
-        if (code === grpc.status.OK && this.#pausedUntil !== Infinity) this.#stream = this.#open(metadata);
-        else this.#pause();
-      },
-    });
-    call.startRead();
-    call.sendMessageWithContext({}, HEALTH_REQUEST);
-    call.halfClose();
   }
 
   #open(metadata: grpc.Metadata): CallStream {
@@ -136,7 +108,6 @@ export class CallStreams {
     if (stream !== this.#stream && stream !== this.#successor) return;
     // A stream that is due must not go on without a successor, and a successor is no use on its own.
     this.#retireBoth();
-    this.#isSupported = stream.wasIdle;
     if (!stream.wasIdle) this.#pause();
   }
 

@@ -34,11 +34,26 @@ export async function connect(options: ConnectOptions | string = {}): Promise<Cl
     await connection.logIn(signal);
     // This needs no majority, so a program can start on the small side of a partition.
     await connection.read(Admin.listKeyspaces, {}, { signal });
+    if (!connection.knowsCluster) await checkFormat(connection, signal);
   } catch (error) {
     await connection.close();
     throw error;
   }
   return new Client(connection);
+}
+
+/** The cluster format of the previous release. */
+const FORMAT_MIN = 7;
+
+async function checkFormat(connection: Connection, signal: AbortSignal | undefined): Promise<void> {
+  const { nodes } = await connection.read(Admin.clusterStatus, {}, { signal });
+  // The first release leaves the field empty.
+  const format = Math.max(1, ...nodes.map((it) => it.format));
+  if (format >= FORMAT_MIN) return;
+  const message =
+    `the cluster has format ${format}, and this version of Atoll needs format ${FORMAT_MIN} or later: ` +
+    "upgrade the cluster, or use the version that its nodes run";
+  throw AtollError.from({ code: "unsupported", message });
 }
 
 /** A connection to a cluster. One is enough for a process. */

@@ -316,6 +316,11 @@ export class Connection {
     }
   }
 
+  /** Whether a node has named its cluster, as those of the previous release don't. */
+  get knowsCluster(): boolean {
+    return this.#cluster !== undefined;
+  }
+
   #stayWith(cluster: string): void {
     if (this.#cluster !== undefined) return;
     this.#cluster = cluster;

@@ -256,7 +256,7 @@ export class Runner implements AsyncDisposable {
     };
     deliveries.slice(0, deliveries.length - surplus.length).forEach(keep);
     for (const delivery of surplus) {
-      // Before cluster format 7 that is refused.
+      // If that fails, the job is still this worker's.
       delivery.postpone(0, this.#untilEnd).catch(() => delivery.resume() && keep(delivery));
     }
   }
@@ -373,7 +373,7 @@ export class Runner implements AsyncDisposable {
     this.#connection.resources.delete(this.#resource);
   }
 
-  /** If that is refused, as before cluster format 7, they go back when the worker leaves. */
+  /** If that fails, they go back when the worker leaves. */
   #giveBackUnbegun(): void {
     for (const { delivery } of this.#unbegun) delivery.postpone(0, this.#untilEnd).catch(() => delivery.end());
     this.#unbegun.clear();

@@ -4,7 +4,7 @@ import { test } from "node:test";
 
 import { type AtollError, type Client, connect, type Transaction } from "atoll-client";
 
-import { AcquireRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import { AcquireRequest, ClusterStatusResponse } from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
 import { RoundTrips } from "./round-trips.ts";
@@ -17,6 +17,18 @@ async function newStream(db: Client) {
   await stream.create({ work: true });
   return stream;
 }
+
+test("a cluster from before the previous release is refused", async () => {
+  using proxy = await Proxy.start(node);
+  const connectTo = (format: number) => {
+    const status = ClusterStatusResponse.create({ nodes: [{ format }] });
+    proxy.answers.set("Admin/ListKeyspaces", new Uint8Array());
+    proxy.answers.set("Admin/ClusterStatus", ClusterStatusResponse.encode(status).finish());
+    return connect(proxy.address);
+  };
+  await assert.rejects(connectTo(6), { code: "unsupported", message: /has format 6.*upgrade the cluster/ });
+  await (await connectTo(7)).close();
+});
 
 test("a client stays with the cluster that it met first", async () => {
   await using own = await Cluster.start(1);

@@ -47,7 +47,7 @@ async function keepStream(db: Client) {
 
 const guarded = async (keys: Keyspace) => keys.guardedBy(await keys.lock(newName()));
 
-test("steady increments and publishes on one key go together, also with a node of 0.4.0", async (context) => {
+test("steady increments and publishes on one key go together, also without a stream of calls", async (context) => {
   using proxy = await Proxy.start(node);
   await using db = await cluster.connect({ endpoints: proxy.address });
   const counts = numbers.map(BigInt);
@@ -73,7 +73,7 @@ test("steady increments and publishes on one key go together, also with a node o
     const bodies = (await Array.fromAsync(stream.read())).map((it) => Number(it.body));
     assert.deepEqual(bodies, [...numbers, ...numbers]);
   }
-  assert.equal(proxy.counts.get("Calls/Open"), undefined);
+  assert.equal(proxy.openStreams.size, 0);
 });
 
 test("steady calls of any kinds on one key go together, and each takes effect in its order", async (context) => {

@@ -13,7 +13,7 @@ export class Proxy implements Disposable {
   readonly requests = new Map<string, Buffer>();
   /** Decides for each call whether the proxy answers as a shard that has forgotten the client id. */
   expires: () => boolean = () => false;
-  /** Unless it passes streams of calls, the node seems to be one of 0.4.0, and each call comes alone. */
+  /** Unless it passes streams of calls, it refuses them, and each call comes alone. */
   passesCalls = false;
   /** Decides for each response in a stream of calls whether it is lost. The stream then breaks. */
   dropsReplies: () => boolean = () => false;
@@ -21,6 +21,8 @@ export class Proxy implements Disposable {
   endsAsStopping = false;
   /** The streaming methods for which it waits for the end of the requests, which never comes. */
   readonly buffered = new Set<string>();
+  /** The methods that it answers itself, each with an encoded message. */
+  readonly answers = new Map<string, Uint8Array>();
   /** How often each method was called. */
   readonly counts = new Map<string, number>();
   /** Decides for each call whether the proxy answers as a node that finds no leader. */
@@ -68,11 +70,19 @@ export class Proxy implements Disposable {
     if (this.isFrozen) return;
     const method = String(headers[":path"]).replace("/atoll.v1.", "");
     this.counts.set(method, (this.counts.get(method) ?? 0) + 1);
-    if (method.endsWith("Health/Check") && !this.passesCalls) {
-      caller.respond({ "content-type": "application/grpc", "grpc-status": "5" }, { endStream: true });
+    if (method.endsWith("Calls/Open") && !this.passesCalls) {
+      caller.respond({ "content-type": "application/grpc", "grpc-status": "12" }, { endStream: true });
       return;
     }
     if (this.buffered.has(method)) return;
+    const answer = this.answers.get(method);
+    if (answer) {
+      const head = Buffer.alloc(5);
+      head.writeUInt32BE(answer.length, 1);
+      caller.respond({ "content-type": "application/grpc" }, { waitForTrailers: true });
+      caller.on("wantTrailers", () => caller.sendTrailers({ "grpc-status": "0" })).end(Buffer.concat([head, answer]));
+      return;
+    }
     if (this.expires()) {
       const trailers = trailersOf("9", { codeName: "session_expired", happened: Failure_Happened.MAYBE });
       caller.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });

@@ -50,10 +50,6 @@ pub(crate) const PACKAGES: Step = ("tarball, Debian package and wheel", dist::te
 pub(crate) const UPGRADE: Step =
     ("rolling upgrade from the last release", releases::upgrade_from_last);
 
-pub(crate) const BUILD_OLDER_RELEASES: Step =
-    ("build of the older releases", releases::build_older);
-pub(crate) const UPGRADE_OLDER: Step =
-    ("rolling upgrades from the older releases", releases::upgrade_from_older);
 pub(crate) const INSTALL_CLIENTS: Step = ("installation of applications", clients::install);
 pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test);
 pub(crate) const INSTALL_PROXIES: Step = ("installation of the proxies", proxies::install);

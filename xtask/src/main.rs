@@ -84,8 +84,6 @@ parts of `soak`:
   size     runs `atoll-bench size` with a tenth of its data
   default-build
            README's example against a binary with default features; needs Python
-  upgrade-older
-           rolling upgrades from the releases before the last
 
 other tasks:
   pin-seeds
@@ -169,7 +167,6 @@ fn run_steps(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "rare-bugs" => &[RARE_BUGS],
         "limits" => &[LIMITS],
         "aging" => &[BUILD_LONG_TESTS, AGING],
-        "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
         other => bail!("there is no task `{other}`\n\n{HELP}"),
     };
     no_options(task, arguments)?;

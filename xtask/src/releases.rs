@@ -1,4 +1,4 @@
-//! Rolling upgrades from the releases, whose binaries are built from the repository's history.
+//! Upgrades from the last release, whose binary is built from the repository's history.
 
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
@@ -10,28 +10,10 @@ use crate::long_tests::process_tests;
 
 /// The commit of the last release.
 pub(crate) const LAST: &str = "6499484";
-const OLDER: [&str; 6] = ["616c115", "dd5c1b4", "905dea4", "c7cf89e", "d4be55d", "4125f97"];
-
-pub(crate) fn build_last(root: &Path) -> Result<()> {
-    build(root, &[LAST])
-}
-
-pub(crate) fn build_older(root: &Path) -> Result<()> {
-    build(root, &OLDER)
-}
 
 pub(crate) fn upgrade_from_last(root: &Path) -> Result<()> {
-    upgrade(root, &[LAST])
-}
-
-pub(crate) fn upgrade_from_older(root: &Path) -> Result<()> {
-    upgrade(root, &OLDER)
-}
-
-fn upgrade(root: &Path, commits: &[&str]) -> Result<()> {
     let mut test = process_tests(root, "--ignored upgrade::");
-    test.env("ATOLL_TEST_RELEASES", folder()?);
-    require(test.env("ATOLL_TEST_UPGRADE_FROM", commits.join(",")))
+    require(test.env("ATOLL_TEST_RELEASES", folder()?))
 }
 
 /// Where the binaries are kept: `ATOLL_TEST_RELEASES`, or else the temporary folder of the tests.
@@ -42,35 +24,27 @@ fn folder() -> Result<PathBuf> {
     }
 }
 
-/// Builds the missing `atoll-COMMIT` files.
-fn build(root: &Path, commits: &[&str]) -> Result<()> {
+/// Builds the file `atoll-COMMIT`, unless it exists.
+pub(crate) fn build_last(root: &Path) -> Result<()> {
     let folder = folder()?;
     let clone = target_folder()?.join("releases");
     std::fs::create_dir_all(&folder)?;
-    for commit in commits {
-        let binary = folder.join(format!("atoll-{commit}"));
-        if binary.exists() {
-            continue;
-        }
-        require(Command::new("git").args(["init", "--quiet"]).arg(&clone))?;
-        require(
-            Command::new("git")
-                .args(["fetch", "--quiet"])
-                .arg(root)
-                .arg("HEAD")
-                .current_dir(&clone),
-        )?;
-        require(
-            Command::new("git")
-                .args(["checkout", "--quiet", "--force", commit])
-                .current_dir(&clone),
-        )?;
-        require(&mut build_command(root, &clone)?)?;
-        // The folder may be on another file system, and must never hold half of a binary.
-        let partial = folder.join(format!("partial-{}", std::process::id()));
-        std::fs::copy(clone.join("target/debug/atoll"), &partial)?;
-        std::fs::rename(partial, &binary)?;
+    let binary = folder.join(format!("atoll-{LAST}"));
+    if binary.exists() {
+        return Ok(());
     }
+    require(Command::new("git").args(["init", "--quiet"]).arg(&clone))?;
+    require(
+        Command::new("git").args(["fetch", "--quiet"]).arg(root).arg("HEAD").current_dir(&clone),
+    )?;
+    require(
+        Command::new("git").args(["checkout", "--quiet", "--force", LAST]).current_dir(&clone),
+    )?;
+    require(&mut build_command(root, &clone)?)?;
+    // The folder may be on another file system, and must never hold half of a binary.
+    let partial = folder.join(format!("partial-{}", std::process::id()));
+    std::fs::copy(clone.join("target/debug/atoll"), &partial)?;
+    std::fs::rename(partial, &binary)?;
     Ok(())
 }
 

@@ -19,7 +19,6 @@ const PREPARATION: &[Step] = &[
     gate::BUILD_BENCHMARK,
     gate::BUILD_COVERAGE,
     gate::BUILD_WHEEL,
-    gate::BUILD_OLDER_RELEASES,
     gate::BUILD_TYPESCRIPT,
     gate::INSTALL_CLIENTS,
     gate::INSTALL_PROXIES,
@@ -29,7 +28,6 @@ const PREPARATION: &[Step] = &[
 
 /// Suites of a fixed length, and the tasks of `cargo x` that replay them.
 const SUITES: &[(Step, &str)] = &[
-    (gate::UPGRADE_OLDER, "upgrade-older"),
     (gate::CLIENTS, "clients"),
     (gate::PROXIES, "proxies"),
     (gate::WEBSITE, "website"),

@@ -4,7 +4,6 @@
 
 mod decoders;
 mod exemptions;
-mod failure_text;
 mod format_numbers;
 mod imports;
 mod knobs;
@@ -56,7 +55,6 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     test_names::check(tree, &mut found);
     decoders::check(tree, &mut found);
     exemptions::check(tree, &mut found);
-    failure_text::check(tree, &mut found);
     format_numbers::check(tree, &mut found);
     knobs::check(tree, &mut found);
     layers::check(tree, &mut found);

@@ -47,16 +47,6 @@ impl Command {
     pub fn anonymous(op: Op) -> Self {
         Self { id: None, op }
     }
-
-    /// Removes the checksums from all ids of the command.
-    pub fn remove_checksums(&mut self) {
-        if let Some(id) = &mut self.id {
-            id.checksum = None;
-        }
-        if let Op::CommitOnce(commit) = &mut self.op {
-            commit.request.checksum = None;
-        }
-    }
 }
 
 /// An operation on a shard. The codec assigns the opcodes used in the log.

@@ -502,14 +502,14 @@ mod tests {
                     Increment::new("k", -2).max(3).ttl(std::time::Duration::from_millis(5)),
                 ),
                 b"\x09\x01k\x03\x00\x01\x06\x01\x05",
-                Feature::Increments,
+                Feature::Format5,
             ),
             (
                 TxnStep::ExpiringPut(put, Expiry::After(5)),
                 b"\x07\x00\x01k\x01v\x00\x05",
-                Feature::TtlsInTransactions,
+                Feature::Format5,
             ),
-            (TxnStep::Stream(nak), b"\x08\x01s\x01c\x02\x03\x01\x09", Feature::NaksInTransactions),
+            (TxnStep::Stream(nak), b"\x08\x01s\x01c\x02\x03\x01\x09", Feature::Format5),
         ];
         for (step, bytes, feature) in steps {
             let mut w = Writer::default();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::consumer_control::{ConsumerControl, ConsumerLimits};
 use crate::expiry::Expiry;
-use crate::schedule::{LISTED_BYTES_MAX, Occurrence, Schedule, ScheduleStatus};
+use crate::schedule::{Occurrence, Schedule, ScheduleStatus};
 use crate::unused_times::UnusedTimes;
 
 /// A command on one consumer or schedule. The consumer need not exist.
@@ -137,27 +137,10 @@ pub struct SavedSchedule {
 }
 
 impl SavedSchedule {
-    /// The most schedules that a stream has in format 5.
-    pub const IN_MEMORY_COUNT_MAX: usize = 2048;
-
     /// Bytes that it counts against limits of responses.
     #[must_use]
     pub fn cost(&self) -> u64 {
         (self.name.len() + self.record.len() + 256) as u64
-    }
-
-    /// Whether format 5 can hold these schedules of one stream.
-    #[must_use]
-    pub fn fit_in_controls(all: &[Self]) -> bool {
-        all.len() <= Self::IN_MEMORY_COUNT_MAX
-            && all.iter().all(|it| !it.is_paused)
-            && all.iter().map(|it| it.record.len() as u64).sum::<u64>() <= LISTED_BYTES_MAX
-    }
-
-    /// Converts it to format 5, which has no pause.
-    #[must_use]
-    pub fn into_control(self) -> SavedControl {
-        SavedControl { kind: ControlKind::Schedule, name: self.name, record: self.record }
     }
 }
 

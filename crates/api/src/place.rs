@@ -1,6 +1,6 @@
 //! The guard or step for which a command was refused.
 //!
-//! [`Failure`] is released and can't get a field, so the place travels beside it. The coordinator of
+//! A place has a meaning only for one command, so it travels beside the [`Failure`]. The coordinator of
 //! a transaction converts a place in one shard's part to that in the whole transaction.
 
 use atoll_base::{Code, Failure};

@@ -99,10 +99,10 @@ impl PullLoad {
     pub fn extension(data: &LoadData) -> Option<Feature> {
         let LoadData::Messages { messages, .. } = data else { return None };
         match Self::of(messages)?.ok()? {
-            Self::Unacknowledged { .. } => Some(Feature::LargeConsumerRestores),
+            Self::Unacknowledged { .. } => Some(Feature::Format5),
             Self::Errors(..) => Some(Feature::JobErrors),
             Self::Postponed(..) => Some(Feature::PostponedJobs),
-            Self::Control(_) => Some(Feature::StreamControls),
+            Self::Control(_) => Some(Feature::Format5),
             Self::Schedules(_) => Some(Feature::StoredSchedules),
             Self::Extras(extras) => extras.extension(),
             Self::Consumer(_) | Self::End => None,

@@ -84,8 +84,7 @@ impl Extras {
     /// The later addition to [`Feature::JetStream`] that the options use, if they use one.
     #[must_use]
     pub fn extension(&self) -> Option<Feature> {
-        let ttls = self.allows_ttl.then_some(Feature::MessageTtls);
-        ttls.or(self.is_sealed.then_some(Feature::SealedStreams))
+        (self.allows_ttl || self.is_sealed).then_some(Feature::Format5)
     }
 
     /// Whether the stream has JetStream's option `deny_delete`.

@@ -134,10 +134,8 @@ impl QueuedJobId {
         Failure::new(Code::NotFound, text)
     }
 
-    /// What a command with this id needs of the cluster's format.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn feature(self) -> Feature {
+    /// The feature that a command with this id belongs to.
+    pub(crate) fn feature(self) -> Feature {
         if self.stream_id.is_some() { Feature::StreamIds } else { Feature::QueuedJobs }
     }
 

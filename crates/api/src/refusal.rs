@@ -1,35 +1,18 @@
 //! The refusals that a client or a gateway must distinguish from others with the same code.
 //!
-//! Between processes a refusal travels as data beside its failure ([`Refusal::encode`]), so the
-//! receiver does not depend on the sender's wording. Within a process it is held in the text, because
-//! the released [`Failure`] can't get a field. This module both writes and recognizes these texts,
-//! and no other module reads a failure's text. The field is left out, and the text decides, if a
-//! caller has wrapped the text, if a name in it is ambiguous, or if a status is too long for both.
-//!
-//! Clients and nodes up to 0.4.0 know only the codes and texts below: never change one.
+//! A [`Failure`] has its refusal as a field, [`Failure::reason`], also between processes. So nothing
+//! depends on the wording of a message, with one exception: a stored reply has only the code and the
+//! text, from which [`recognize`] finds the refusal again. Replicas must also agree on those texts.
+//! So the text of a refusal that a shard can store changes only with a new format.
 //!
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first name may contain spaces.
 
-mod compat;
-
 use std::fmt;
 
-use atoll_base::{Code, Failure, Happened};
+use atoll_base::{Code, Failure};
 
-use crate::{Guard, Place, TxnOp};
-
-/// The text before a transaction's ticket, at the end of a failure's text.
-const TICKET_MARKER: &str = "; outcome unknown, ticket ";
-
-/// The beginning of the text of a call that has run out of time. A refusal follows the first colon.
-pub const DEADLINE_PASSED: &str = "deadline passed after";
-
-/// The texts of calls that were refused after a part of their work.
-const PROGRESS: [&str; 2] = [
-    "{refusal}; {done} of {all} partitions succeeded",
-    "{refusal}; {moved} dead letters were moved",
-];
+use crate::Guard;
 
 /// Declares the refusals. The fields of each must be in the order in which its text has them.
 /// The name after an arrow is the refusal's [`cause`]. The name of a variant and the order of its
@@ -49,10 +32,11 @@ macro_rules! refusals {
         }
 
         impl<'a> Refusal<'a> {
-            /// Returns the reason of a failure, if it is certain to be one of these.
+            /// Returns the reason of a failure. It is `None` if the call has ended with another code, as
+            /// at its deadline.
             #[must_use]
             pub fn of(failure: &'a Failure) -> Option<Self> {
-                Self::parse(failure.code, &failure.message).filter(|it| !is_ambiguous(*it))
+                Self::decode(failure.reason()).filter(|it| it.code_and_template().0 == failure.code)
             }
 
             fn parse(code: Code, text: &'a str) -> Option<Self> {
@@ -136,11 +120,6 @@ refusals! {
     IdReused { sequence: u64, client: u64 } = InvalidArgument,
         "request {sequence} of client {client} was sent before with other content: use a new \
          sequence" => "id_reused";
-    /// The cluster's format is too old for a key that expires without a lease.
-    /// [`ClusterFormat::require`](atoll_base::ClusterFormat::require) writes the same text.
-    ExpiryNeedsUpgrade { format: u64 } = PreconditionFailed,
-        "stored expiry times need cluster format 3, this cluster has {format}: run atoll cluster \
-         upgrade";
     /// A page of a key's versions would begin with one whose value is lost.
     DamagedVersion { key: &'a str, revision: u64 } = Damaged,
         "the value of key \"{key}\" is damaged at revision {revision}";
@@ -192,8 +171,7 @@ refusals! {
     /// An ordinary stream can't be created, because a partitioned stream has its name.
     StreamHasPartitions { stream: &'a str } = AlreadyExists,
         "stream {stream} already exists with partitions";
-    /// The stream exists and the consumer does not. It is not recognized if the consumer's name has
-    /// a space: `stream a has no consumer b not found` is also the text for a missing stream.
+    /// The stream exists and the consumer does not.
     ConsumerNotFound { stream: &'a str, consumer: &'a str } = NotFound,
         "stream {stream} has no consumer {consumer}";
     /// The stream can't have another consumer.
@@ -296,7 +274,7 @@ impl Refusal<'_> {
 
 impl From<Refusal<'_>> for Failure {
     fn from(refusal: Refusal<'_>) -> Self {
-        Self::new(refusal.code_and_template().0, refusal.to_string())
+        Self::new(refusal.code_and_template().0, refusal.to_string()).with_reason(refusal.encode())
     }
 }
 
@@ -310,29 +288,27 @@ pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
 /// Whether a shard has refused a write because the lock of a guard is not its own.
 #[must_use]
 pub fn is_lock_elsewhere(failure: &Failure) -> bool {
-    failure.code == Code::Unsupported
-        && matches!(Refusal::of(failure), Some(Refusal::LockElsewhere { .. }))
+    matches!(Refusal::of(failure), Some(Refusal::LockElsewhere { .. }))
 }
 
-/// Returns the refusal in a failure, without what a client has added to its text.
+/// Returns the refusal that has led to a failure, whatever its code has become since.
 fn underlying(failure: &Failure) -> Option<Refusal<'_>> {
-    let text = without_ticket(failure);
-    let text = PROGRESS.iter().find_map(|it| fields(it, &[], text)).map_or(text, |all| all[0]);
-    // Texts with other codes may begin with a name.
-    let may_be_late =
-        matches!(failure.code, Code::Overloaded | Code::DeadlineExceeded | Code::Indeterminate);
-    match text.strip_prefix(DEADLINE_PASSED).filter(|_| may_be_late) {
-        // Of the refusals with a cause, only those with this code are retried.
-        Some(rest) => Refusal::parse(Code::Overloaded, rest.split_once(": ")?.1),
-        None => Refusal::parse(failure.code, text),
-    }
+    Refusal::decode(failure.reason())
 }
 
-/// Returns the place of a refusal that came without one, if only one guard or step fits its text.
-/// A guard is given as its lock and token.
+/// Gives a failure that was stored with only its code and its text its reason again.
 #[must_use]
-pub fn place_by_text(failure: &Failure, guards: &[(Vec<u8>, u64)], txn: &TxnOp) -> Option<Place> {
-    compat::place(underlying(failure), &failure.message, guards, txn)
+pub fn recognize(failure: Failure) -> Failure {
+    let found = Refusal::parse(failure.code, &failure.message).filter(|it| !is_ambiguous(*it));
+    let reason = found.map(Refusal::encode).unwrap_or_default();
+    failure.with_reason(reason)
+}
+
+/// As [`recognize`], for a step of a transaction. No step needs a consumer or a schedule, so its
+/// text is never ambiguous.
+pub(crate) fn recognize_in_step(failure: Failure) -> Failure {
+    let reason = Refusal::parse(failure.code, &failure.message).map(Refusal::encode);
+    failure.with_reason(reason.unwrap_or_default())
 }
 
 /// Returns the keyspace whose quota has caused a failure.
@@ -369,41 +345,9 @@ fn is_ambiguous(refusal: Refusal<'_>) -> bool {
 }
 
 /// Returns the name under which the gRPC API reports the reason of a failure, if it has one.
-///
-/// A request that needs a consumer or schedule must pass its `stream`, since the text for a missing
-/// one can also be that for a missing stream with another name.
 #[must_use]
-pub fn cause(failure: &Failure, stream: Option<&[u8]>) -> Option<&'static str> {
-    let is_other = |name: &str| stream.is_some_and(|it| it.escape_ascii().ne(name.bytes()));
-    match underlying(failure)? {
-        Refusal::StreamNotFound { stream } if is_other(stream) => None,
-        refusal => refusal.cause(),
-    }
-}
-
-/// Appends the ticket of a transaction whose outcome is unknown, instead of any other ticket.
-pub fn set_ticket(failure: &mut Failure, new: impl fmt::Display) {
-    remove_ticket(failure);
-    failure.happened = Happened::Maybe;
-    failure.message += &format!("{TICKET_MARKER}{new}");
-}
-
-/// Removes the ticket that [`set_ticket`] has appended, if there is one.
-pub fn remove_ticket(failure: &mut Failure) {
-    failure.message.truncate(without_ticket(failure).len());
-}
-
-fn without_ticket(failure: &Failure) -> &str {
-    let appended = ticket(failure).map_or(0, |it| TICKET_MARKER.len() + it.len());
-    &failure.message[..failure.message.len() - appended]
-}
-
-/// Returns the ticket that [`set_ticket`] has appended.
-#[must_use]
-pub fn ticket(failure: &Failure) -> Option<&str> {
-    let (_, ticket) = failure.message.rsplit_once(TICKET_MARKER)?;
-    let is_ticket = ticket.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
-    (is_ticket && failure.happened == Happened::Maybe).then_some(ticket)
+pub fn cause(failure: &Failure) -> Option<&'static str> {
+    underlying(failure)?.cause()
 }
 
 /// Returns the values that the placeholders of `template` have in `text`.

@@ -19,6 +19,7 @@ use crate::pull_op::PullReply;
 use crate::query::RangePage;
 use crate::queue_op::QueueReply;
 use crate::record::KeyValue;
+use crate::refusal::{recognize, recognize_in_step};
 use crate::reply::{IntentReply, Reply, TxnResult};
 use crate::stream_op::StreamReply;
 
@@ -115,10 +116,10 @@ impl Reply {
             QUEUE => Self::Queue(QueueReply::decode(r)?),
             SWEPT => Self::Swept(Swept::decode(r)?),
             DONE => Self::Done,
-            FAILED => Self::Failed(decode_failure(r)?),
+            FAILED => Self::Failed(recognize(decode_failure(r)?)),
             FAILED_AT => {
                 let place = crate::Place::decode(r.varint("failure place")?);
-                Self::FailedAt(decode_failure(r)?, place)
+                Self::FailedAt(recognize_in_step(decode_failure(r)?), place)
             }
             REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED => {
                 Self::Lease(LeaseReply::decode(tag, r)?)
@@ -255,7 +256,7 @@ fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
     let leader = Some(r.varint("failure leader")?).filter(|node| *node != 0).map(NodeId);
     let message = r.bytes("failure message")?;
     let message = String::from_utf8_lossy(&message).into_owned();
-    Ok(Failure { code, happened, retry, leader, message })
+    Ok(Failure::new(code, message).with_happened(happened).with_retry(retry).with_leader(leader))
 }
 
 #[cfg(test)]

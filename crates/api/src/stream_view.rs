@@ -54,22 +54,15 @@ pub enum ViewQuery {
         /// The last name of the previous page; empty for the first one.
         after: Bytes,
     },
-    /// The consumers of a stream, by name.
-    Consumers {
-        /// The stream.
-        stream: Bytes,
-        /// The last name of the previous page; empty for the first one.
-        after: Bytes,
-    },
-    /// As `Consumers`, but without the offsets of deferred messages, which may be too many for one
-    /// response. Since format 5.
+    /// The consumers of a stream, by name. They lack the offsets of deferred messages, which may be
+    /// too many for one response.
     ConsumersWithoutDeferred {
         /// The stream.
         stream: Bytes,
         /// The last name of the previous page; empty for the first one.
         after: Bytes,
     },
-    /// The offsets of a consumer's deferred messages. Since format 5.
+    /// The offsets of a consumer's deferred messages.
     Deferred {
         /// The stream.
         stream: Bytes,
@@ -78,7 +71,7 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
-    /// The last errors of a consumer's jobs. The response says whether more follow. Since format 6.
+    /// The last errors of a consumer's jobs. The response says whether more follow.
     Errors {
         /// The stream.
         stream: Bytes,
@@ -87,7 +80,7 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
-    /// As `Errors`, for the times of postponed jobs. Since format 7.
+    /// As `Errors`, for the times of postponed jobs.
     Postponed {
         /// The stream.
         stream: Bytes,
@@ -96,17 +89,12 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
-    /// All controls of a stream, in one page. Refused if format 5 can't hold them. Since format 5.
-    Controls {
-        /// The stream.
-        stream: Bytes,
-    },
-    /// As `Controls`, but without those that `Schedules` lists. Since format 6.
+    /// The controls of a stream in one page, without those that `Schedules` lists.
     ControlsInMemory {
         /// The stream.
         stream: Bytes,
     },
-    /// The schedules of a stream that are in the engine only, by name. Since format 6.
+    /// The schedules of a stream that are in the engine only, by name.
     Schedules {
         /// The stream.
         stream: Bytes,
@@ -198,11 +186,9 @@ codec! { struct ViewRequest { id, op } }
 codec! { enum ViewOp { 1 => Open(range), 2 => Read(applied, query), 3 => Renew, 4 => Close } }
 codec! { enum ViewQuery {
     1 => Streams { after },
-    2 => Consumers { stream, after },
     3 => Messages { stream, from },
     4 => ConsumersWithoutDeferred { stream, after },
     5 => Deferred { stream, consumer, from },
-    6 => Controls { stream },
     7 => Errors { stream, consumer, from },
     15 => ControlsInMemory { stream },
     16 => Schedules { stream, after },

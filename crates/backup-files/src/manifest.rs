@@ -22,9 +22,9 @@ use super::encryption::{decrypt, encrypt};
 use super::folder::Folder;
 use crate::error::{BackupError, refuse_secret};
 
-/// The newest version. A backup gets the oldest one that holds its data, for older programs.
+/// The version of new backups. All earlier ones are read.
 pub const VERSION: u32 = 4;
-/// The start of the names of the files that need version 3.
+/// The start of the names of the files with pull consumers.
 pub const PULL_FILES: &str = "pull-";
 /// The start of the names of the files with schedules, and the pauses and limits of consumers.
 pub const CONTROL_FILES: &str = "controls-";
@@ -32,7 +32,7 @@ pub const CONTROL_FILES: &str = "controls-";
 pub const ERROR_FILES: &str = "errors-";
 /// The start of the names of the files with the times of postponed jobs.
 pub const POSTPONED_FILES: &str = "postponed-";
-/// The start of the names of the files with schedules that need cluster format 6.
+/// The start of the names of the files with the schedules that are stored in the engine.
 pub const SCHEDULE_FILES: &str = "schedules-";
 /// The manifest of a complete backup.
 pub const COMPLETE: &str = "backup.json";
@@ -132,22 +132,22 @@ pub struct SavedKeyspace {
     /// Need version 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitioned: Vec<SavedPartitions>,
-    /// Needs version 3, so that no older program restores the keyspace elsewhere.
+    /// The regions to which it is bound, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<SavedRegions>,
-    /// The limits of history, if any were set. Older programs ignore them.
+    /// The limits of history, if any were set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<SavedHistory>,
     /// The undo window, if one was set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo_window_ms: Option<u64>,
-    /// Its byte quota, if it has one. Older programs ignore it.
+    /// Its byte quota, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// Its rate quota, if it has one. Older programs ignore it.
+    /// Its rate quota, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_rate: Option<u64>,
-    /// Whether the last writer wins among concurrent values. Older programs ignore it.
+    /// Whether the last writer wins among concurrent values.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last_writer_wins: bool,
     /// Its ranges have only the keys that changed since the base.
@@ -517,46 +517,9 @@ impl Manifest {
         rename(folder, IN_PROGRESS, COMPLETE)
     }
 
-    /// Returns a copy with the oldest version number that can hold its data.
+    /// Returns a copy with the version of new backups.
     pub fn completed(&self) -> Self {
-        let has_expiry = self.files().any(|file| file.summary.expiring > 0);
-        let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());
-        let is_new =
-            self.has_jetstream() || self.has_controls() || self.has_partitions() || has_regions;
-        let has_errors = self.files().any(|file| file.name.starts_with(ERROR_FILES));
-        let version = if is_new || has_errors || self.has_postponed_jobs() {
-            3
-        } else {
-            1 + u32::from(has_expiry)
-        };
-        let is_packed = self.files().any(|file| file.summary.unpacked_bytes > 0);
-        let version = if is_packed { 4 } else { version };
-        Self { version, ..self.clone() }
-    }
-
-    /// Whether it holds pull consumers or streams with extras.
-    pub fn has_jetstream(&self) -> bool {
-        self.files().any(|file| file.name.starts_with(PULL_FILES))
-    }
-
-    /// Whether it holds schedules, or pauses or limits of consumers.
-    pub fn has_controls(&self) -> bool {
-        self.files().any(|file| file.name.starts_with(CONTROL_FILES)) || self.has_stored_schedules()
-    }
-
-    /// Whether it holds schedules that need cluster format 6.
-    pub fn has_stored_schedules(&self) -> bool {
-        self.files().any(|file| file.name.starts_with(SCHEDULE_FILES))
-    }
-
-    /// Whether it holds the times of postponed jobs, which need cluster format 7.
-    pub fn has_postponed_jobs(&self) -> bool {
-        self.files().any(|file| file.name.starts_with(POSTPONED_FILES))
-    }
-
-    /// Whether the backup has a partitioned stream.
-    pub fn has_partitions(&self) -> bool {
-        self.keyspaces.iter().any(|keyspace| !keyspace.partitioned.is_empty())
+        Self { version: VERSION, ..self.clone() }
     }
 
     /// The size of its files.

@@ -3,10 +3,10 @@
 use atoll_api::control_op::SavedControl;
 use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 use atoll_api::pull_load::{ERRORS_MAX, OFFSETS_MAX, PullLoad};
-use atoll_api::pull_op::{Acks, Extras, Keep, PullOptions};
+use atoll_api::pull_op::{Acks, Extras, Keep};
 use atoll_api::pull_query::{Described, PullInfo};
 use atoll_api::queue_op::{SavedError, SavedPostponement};
-use atoll_api::{ConsumerInfo, ConsumerPosition, LoadData, Retention, StreamInfo};
+use atoll_api::{ConsumerPosition, LoadData, Retention, StreamInfo};
 use bytes::Bytes;
 
 use crate::blocks::BlockWriter;
@@ -74,57 +74,10 @@ impl SavedStream {
     }
 
     /// Whether an acknowledgement can remove a message.
-    pub fn removes_settled(&self) -> bool {
+    fn removes_settled(&self) -> bool {
         self.info.options.retention == Retention::Work
             || self.extras.as_ref().is_some_and(|it| it.keep != Keep::Limits)
     }
-
-    /// Whether only time has changed the stream since an earlier read that had the same edits.
-    ///
-    /// While writes are delayed, messages still grow old or become due, and consumers expire. No
-    /// write in the snapshot can follow from such a change, so the later read fits the snapshot too.
-    pub fn is_unchanged_since(&self, before: &Self) -> bool {
-        let is_same = |now: &ConsumerInfo| {
-            before.consumer(&now.name).is_some_and(|old| {
-                (old.by_key, old.tries, old.hold_ms) == (now.by_key, now.tries, now.hold_ms)
-                    && before.pull_options(&now.name) == self.pull_options(&now.name)
-                    && has_same_work(old, now, self.info.first)
-                    && (!self.removes_settled() || has_lost_all(old, now, self.info.first))
-            })
-        };
-        let is_kept_or_expired = |old: &ConsumerInfo| {
-            self.consumer(&old.name).is_some()
-                || before.pull_options(&old.name).is_some_and(|it| it.idle_ms > 0)
-        };
-        (self.info.next, self.info.options) == (before.info.next, before.info.options)
-            && self.extras == before.extras
-            && self.info.consumers.iter().all(is_same)
-            && before.info.consumers.iter().all(is_kept_or_expired)
-    }
-
-    fn consumer(&self, name: &Bytes) -> Option<&ConsumerInfo> {
-        let all = &self.info.consumers;
-        all.get(all.binary_search_by(|it| it.name.cmp(name)).ok()?)
-    }
-
-    fn pull_options(&self, name: &Bytes) -> Option<&PullOptions> {
-        let at = self.pull.binary_search_by(|it| it.name.cmp(name)).ok()?;
-        self.pull.get(at).map(|it| &it.options)
-    }
-}
-
-/// Whether a consumer has yet to settle the same messages, of those from `first` on.
-fn has_same_work(old: &ConsumerInfo, now: &ConsumerInfo, first: u64) -> bool {
-    let is_kept = |offset: &u64| *offset >= first;
-    let opened = old.cursor.max(first)..now.cursor;
-    let expected = old.unacknowledged.iter().copied().filter(is_kept).chain(opened);
-    old.cursor <= now.cursor && expected.eq(now.unacknowledged.iter().copied().filter(is_kept))
-}
-
-/// Whether limits, not acknowledgements, have removed all that a consumer had to settle before `first`.
-fn has_lost_all(old: &ConsumerInfo, now: &ConsumerInfo, first: u64) -> bool {
-    let open = old.unacknowledged.iter().filter(|offset| **offset < first).count() as u64;
-    now.lost.checked_sub(old.lost) == Some(open + first.saturating_sub(old.cursor))
 }
 
 /// Writes the files of streams and of consumers. Returns them and those of the messages, in the

@@ -119,8 +119,12 @@ codes! {
     Internal = 60, "internal", Maybe, Retry::Never;
 }
 
+/// The text before a transaction's ticket in a message.
+const TICKET_MARKER: &str = "; outcome unknown, ticket ";
+
 /// An error as clients see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Failure {
     /// The kind of error, stable across versions.
     pub code: Code,
@@ -132,6 +136,14 @@ pub struct Failure {
     pub leader: Option<NodeId>,
     /// For people: lower case, with ids, both values and the limit, no final dot.
     pub message: String,
+    /// Boxed, because few failures have them, and every `Result` has room for a failure.
+    details: Option<Box<Details>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+struct Details {
+    reason: Vec<String>,
+    ticket: Option<String>,
 }
 
 impl Failure {
@@ -139,7 +151,7 @@ impl Failure {
     #[must_use]
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let (happened, retry) = code.defaults();
-        Self { code, happened, retry, leader: None, message: message.into() }
+        Self { code, happened, retry, leader: None, message: message.into(), details: None }
     }
 
     /// Sets the leader hint.
@@ -154,6 +166,71 @@ impl Failure {
     pub fn with_happened(mut self, happened: Happened) -> Self {
         self.happened = happened;
         self
+    }
+
+    /// Overrides whether and when to retry.
+    #[must_use]
+    pub fn with_retry(mut self, retry: Retry) -> Self {
+        self.retry = retry;
+        self
+    }
+
+    /// Replaces the message. The reason and the ticket stay.
+    #[must_use]
+    pub fn with_message(mut self, message: impl Into<String>) -> Self {
+        self.message = message.into();
+        self
+    }
+}
+
+// These are hidden because programs use `Refusal::of` and `TxnTicket::of`.
+#[doc(hidden)]
+impl Failure {
+    /// The name of a refusal and then its values, or nothing. It stays when a caller reports the
+    /// failure with another code or message.
+    #[must_use]
+    pub fn reason(&self) -> &[String] {
+        self.details.as_ref().map_or(&[], |it| &it.reason)
+    }
+
+    /// Replaces the [`Self::reason`].
+    #[must_use]
+    pub fn with_reason(mut self, reason: Vec<String>) -> Self {
+        self.change_details(|it| it.reason = reason);
+        self
+    }
+
+    /// The ticket of a transaction whose outcome is unknown.
+    #[must_use]
+    pub fn ticket(&self) -> Option<&str> {
+        self.details.as_ref()?.ticket.as_deref().filter(|_| self.happened == Happened::Maybe)
+    }
+
+    /// Makes the outcome unknown, and replaces the ticket. The message gets it too, for people.
+    pub fn set_ticket(&mut self, ticket: impl fmt::Display) {
+        self.remove_ticket();
+        self.happened = Happened::Maybe;
+        let shown = format!("{TICKET_MARKER}{ticket}");
+        // The message of another process has it already.
+        if !self.message.ends_with(&shown) {
+            self.message += &shown;
+        }
+        self.change_details(|it| it.ticket = Some(ticket.to_string()));
+    }
+
+    /// Removes the ticket, also from the message.
+    pub fn remove_ticket(&mut self) {
+        if let Some(ticket) = self.details.as_ref().and_then(|it| it.ticket.as_ref()) {
+            self.message = self.message.replace(&format!("{TICKET_MARKER}{ticket}"), "");
+            self.change_details(|it| it.ticket = None);
+        }
+    }
+
+    /// Keeps no empty details, so that equal failures compare as equal.
+    fn change_details(&mut self, change: impl FnOnce(&mut Details)) {
+        let mut details = self.details.take().map(|it| *it).unwrap_or_default();
+        change(&mut details);
+        self.details = (details != Details::default()).then(|| Box::new(details));
     }
 }
 
@@ -192,6 +269,21 @@ mod tests {
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), Code::ALL.len());
+    }
+
+    #[test]
+    fn ticket_is_a_field_that_the_message_shows() {
+        let text = "key a; outcome unknown, ticket 1-1 is locked";
+        let original = Failure::new(Code::Indeterminate, text);
+        assert_eq!(original.ticket(), None);
+        let mut failure = original.clone();
+        failure.set_ticket("2-2");
+        failure.set_ticket("3-3");
+        assert_eq!(failure.message, format!("{text}; outcome unknown, ticket 3-3"));
+        assert_eq!(failure.clone().with_message("other").ticket(), Some("3-3"));
+        assert_eq!(failure.clone().with_happened(Happened::No).ticket(), None);
+        failure.remove_ticket();
+        assert_eq!(failure, original);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The version of everything that a cluster stores and sends.
 //!
-//! The catalog names one format for the whole cluster (`meta/cluster`). A build reads all formats
-//! up to [`ClusterFormat::NEWEST`] and writes what is new in one only when the cluster has it. So
-//! nodes of two builds work together during an upgrade, and it can be undone until
-//! `atoll cluster upgrade` raises the format.
+//! The catalog names one format for the whole cluster (`meta/cluster`). A build runs in the format of
+//! the previous release, [`ClusterFormat::OLDEST`], and in its own, [`ClusterFormat::NEWEST`]. It writes
+//! what is new only when the cluster has that format. So nodes of two builds work together during an
+//! upgrade, and it can be undone until `atoll cluster upgrade` raises the format. Stored data of
+//! all formats is read.
 //!
 //! [`Feature`](crate::Feature) lists what is new in each format.
 
@@ -32,26 +33,29 @@ impl ClusterFormat {
     pub const V7: Self = Self(7);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V8: Self = Self(8);
-    /// The oldest. It is assumed of a cluster, node or data folder that has not named its format.
+    /// The format of a record that names none.
     #[doc(hidden)]
     pub const FIRST: Self = Self::V1;
+    /// The oldest in which this build runs: that of the previous release.
+    pub const OLDEST: Self = Self::V7;
     /// The newest that this build reads and writes. New clusters begin with it.
     pub const NEWEST: Self = Self::V8;
 
-    /// Checks that a cluster of this format may write what is new in `needed`. `what` names that in
-    /// the plural, for the message.
+    /// Checks that this build can work with a cluster of this format.
     ///
     /// # Errors
-    /// `PreconditionFailed`; the message says how to upgrade.
-    pub fn require(self, needed: Self, what: &str) -> Result<(), Failure> {
-        if self >= needed {
+    /// `Unsupported` below [`ClusterFormat::OLDEST`].
+    #[doc(hidden)]
+    pub fn check_supported(self) -> Result<(), Failure> {
+        if self >= Self::OLDEST {
             return Ok(());
         }
         let text = format!(
-            "{what} need cluster format {needed}, this cluster has {self}: run atoll cluster \
-             upgrade"
+            "the cluster has format {self}, and this version of Atoll needs format {} or later: \
+             upgrade the cluster, or use the version that its nodes run",
+            Self::OLDEST
         );
-        Err(Failure::new(Code::PreconditionFailed, text))
+        Err(Failure::new(Code::Unsupported, text))
     }
 }
 

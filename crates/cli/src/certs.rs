@@ -13,7 +13,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use time::OffsetDateTime;
 
 use super::exit::{Ended, Problem};
 use super::output::show;
@@ -191,14 +190,15 @@ impl Authority {
         // Verify before replacing any file.
         let authority_end =
             authority_expires_at(signed.pem().as_bytes(), self.certificate.as_bytes());
-        let authority_end = OffsetDateTime::from(authority_end.ok_or_else(|| {
+        let authority_end = authority_end.ok_or_else(|| {
             refused(
                 "it was not created by this command, or does not belong to ca.key: issue \
                 certificates with that authority's own tools, or use an empty folder"
                     .to_owned(),
             )
-        })?);
-        let date = authority_end.date();
+        })?;
+        let date_of = |time| atoll_client::rfc3339(time)[.."2030-01-31".len()].to_owned();
+        let date = date_of(authority_end);
         if authority_end < SystemTime::now() {
             return Err(refused(format!(
                 "it expired on {date}: create a new one in an empty folder"
@@ -206,7 +206,7 @@ impl Authority {
         }
         let until = match authority_end < params.not_after {
             true => format!("{date}, when its authority expires"),
-            false => params.not_after.date().to_string(),
+            false => date_of(params.not_after.into()),
         };
         let own = folder.join(owner.name());
         fs::create_dir_all(&own).map_err(|error| Problem::local(&what, &error))?;

@@ -130,7 +130,6 @@ impl ClusterArgs {
                     client.round_trips(),
                     client.usable_names()
                 );
-                // There is none before format 3.
                 let (status, usage, catalog) =
                     (status?, (usage.unwrap_or_default(), trips?), client.catalog());
                 let width = if wide { Width::Wide } else { Width::Narrow };

@@ -19,7 +19,7 @@ use super::text::Encoding;
 /// Environment variable with the guards of all enclosing `atoll lock` commands, one per line.
 const GUARD: &str = "ATOLL_GUARD";
 /// Environment variable with a line `ID:GUARD` for each of them, where `ID` is the id of the lock's
-/// keyspace. Older builds can't parse more than a name in [`GUARD`].
+/// keyspace. [`GUARD`] has only names, since users write it too.
 const GUARD_IDS: &str = "ATOLL_GUARD_IDS";
 /// No keyspace has this id, so the client takes a guard with it for that of a dropped keyspace.
 const DROPPED: KeyspaceId = KeyspaceId(0);

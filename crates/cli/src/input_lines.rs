@@ -14,7 +14,7 @@ use super::text::Encoding;
 #[derive(Args)]
 pub(super) struct LineArgs {
     /// With --lines: character encoding, for example windows-1252; bytes keeps all bytes but LF
-    /// [default: detect UTF-8 or UTF-16]
+    /// [default: UTF-8, or as a byte order mark says]
     #[arg(long, value_name = "NAME", requires = "lines", conflicts_with_all = ["body", "id"])]
     encoding: Option<Charset>,
     /// With --lines: leave out blank lines

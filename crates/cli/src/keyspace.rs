@@ -1,6 +1,5 @@
 //! `keyspace`.
 
-use atoll_base::Feature;
 use atoll_client::json::{placement_json, quota_json};
 use atoll_client::{
     Client, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol, Quota, ReplicaMember,
@@ -292,10 +291,8 @@ impl CreateArgs {
     async fn run(&self) -> Result<(), Problem> {
         let (mut spec, client) = (self.spec()?, self.connect.client().await?);
         let (catalog, name) = (client.catalog(), &self.name);
-        let follows_data = self.split.is_empty()
-            && !self.split_evenly
-            && can_split(name, spec.protocol)
-            && catalog.format().has(Feature::Splits);
+        let follows_data =
+            self.split.is_empty() && !self.split_evenly && can_split(name, spec.protocol);
         let target =
             spec.shards.take_if(|shards| follows_data && (2..=SHARDS_MAX).contains(shards));
         let policy = self.regions.policy();

@@ -7,8 +7,6 @@ use atoll_client::{Bytes, Code, Failure, Header, Message, Stream, StreamPosition
 use atoll_state_machine::stream::NAME_BYTES_MAX;
 use clap::Args;
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::connect::{DataArgs, Intent};
 use super::exit::Problem;
@@ -115,11 +113,7 @@ async fn exists(stream: &Stream) -> Result<Option<bool>, Failure> {
 /// Whether the stream has a consumer or a schedule of this name.
 async fn has_name(stream: &Stream, name: &Bytes) -> Result<bool, Failure> {
     let controls = stream.controls_named(Some(name)).await?;
-    if !controls.consumers.is_empty() || !controls.schedules.is_empty() {
-        return Ok(true);
-    }
-    // Before format 5, the controls list no consumer.
-    Ok(stream.counts().await?.0.info.consumers.iter().any(|it| it.name == *name))
+    Ok(!controls.consumers.is_empty() || !controls.schedules.is_empty())
 }
 
 /// Where a reader or a new consumer starts.
@@ -164,10 +158,8 @@ pub(super) fn header(text: &str) -> Result<Header, Problem> {
 }
 
 pub(crate) fn rfc3339(text: &str) -> Result<SystemTime, String> {
-    let time = OffsetDateTime::parse(text, &Rfc3339);
-    time.map(Into::into).map_err(|error| {
-        format!("{error}; expected a time like {}", atoll_client::rfc3339(SystemTime::now()))
-    })
+    atoll_text::parse_rfc3339(text)
+        .ok_or_else(|| format!("expected a time like {}", atoll_client::rfc3339(SystemTime::now())))
 }
 
 /// Prints one message: only the body in table format, all fields in JSON. A terminal gets

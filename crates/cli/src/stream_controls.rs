@@ -11,8 +11,6 @@ use atoll_client::{
 use atoll_text::quantity;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::connect::Intent;
 use super::exit::Problem;
@@ -366,7 +364,7 @@ fn show_schedules(schedules: &[ScheduleStatus], encoding: Encoding) -> Result<()
 
 /// The weekday of a time in RFC 3339, at that time's own offset.
 fn weekday(time: &str) -> Option<String> {
-    OffsetDateTime::parse(time, &Rfc3339).ok().map(|it| it.weekday().to_string())
+    Some(jiff::fmt::temporal::Pieces::parse(time).ok()?.date().strftime("%A").to_string())
 }
 
 #[cfg(test)]

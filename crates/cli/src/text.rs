@@ -65,7 +65,7 @@ impl Encoding {
     /// Formats bytes for display, escaping control characters and invalid UTF-8.
     pub(crate) fn show(self, bytes: &[u8]) -> String {
         match self {
-            Self::Hex => bytes.iter().map(|b| format!("{b:02x}")).collect(),
+            Self::Hex => hex::encode(bytes),
             Self::Base64 => STANDARD.encode(bytes),
             Self::Plain => atoll_text::escaped(bytes),
         }

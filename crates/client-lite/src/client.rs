@@ -396,7 +396,8 @@ impl Client {
         let inner = self.inner();
         let mut outcome = inner.outcome.clone();
         let is_known = || inner.map.load().catalog.cluster().is_some();
-        let is_refused = |failure: &Failure| failure.code == Code::Unauthenticated;
+        let is_refused =
+            |it: &Failure| matches!(it.code, Code::Unauthenticated | Code::Unsupported);
         let decided =
             outcome.wait_for(|last| is_known() || last.failure.as_ref().is_some_and(is_refused));
         let _ = tokio::time::timeout_at(self.default_deadline(), decided).await;

@@ -46,7 +46,7 @@ pub async fn inspect(
     let mut result = Err(Failure::new(Code::Unreachable, "the client has no endpoint"));
     for address in client.responsive_endpoints_first() {
         result = send_inspect(client, &address, NODE_TIMEOUT * 3, request.clone()).await;
-        // A node of an older build refuses the unknown method, and the next one may be newer.
+        // Every node would refuse an invalid request.
         if !result.as_ref().is_err_and(|failure| failure.code != Code::InvalidArgument) {
             break;
         }

@@ -52,7 +52,7 @@ pub enum LeaderlessOp {
     Counters(ListQuery),
     /// One page of the elements of sets.
     Elements(ListQuery),
-    /// Puts whose versions expire. Since format 3.
+    /// Puts whose versions expire.
     ExpiringWrite(Vec<Write>, Expiry),
     /// As `Versions`, with expiry times. If there is none, the result may be `Versions`.
     ExpiringVersions {

@@ -5,7 +5,7 @@
 //! sides a lease continues, so a walk needs no current catalog to be complete.
 
 use atoll_api::KeyRange;
-use atoll_base::{Code, Failure, Feature, KeyspaceId, LeaseId};
+use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use bytes::Bytes;
 
 use crate::catalog::Catalog;
@@ -25,8 +25,7 @@ pub fn grants_in_all_shards(
     let (Some(name), Some(first)) = (catalog.keyspace_name(keyspace), shards.next()) else {
         return false;
     };
-    catalog.format().has(Feature::LeaseCopies)
-        && can_split(name, first.protocol)
+    can_split(name, first.protocol)
         && (chosen.is_none() || first.end.is_none() || shards.any(|shard| shard.parent.is_some()))
 }
 

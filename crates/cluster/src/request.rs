@@ -102,7 +102,7 @@ pub enum RequestBody {
         keys: Include,
     },
     /// As `Lease`, for access control: the response's keys are a key, lock or stream of the lease
-    /// that is in none of the ranges, if there is one. Older builds list the lease's keys instead.
+    /// that is in none of the ranges, if there is one.
     LeaseOutside {
         /// The lease id.
         id: LeaseId,
@@ -128,7 +128,7 @@ pub enum RequestBody {
         /// The page size; a node returns at most 1000.
         limit: u32,
     },
-    /// The owners of the sessions that hold a lock, and of the lease of a key. Since format 4.
+    /// The owners of the sessions that hold a lock, and of the lease of a key.
     LeaseOwners {
         /// The name of the lock or the key.
         name: Bytes,
@@ -144,7 +144,7 @@ pub enum RequestBody {
     /// Reads the messages, deliveries or state of a stream.
     Stream(StreamQuery),
     /// Opens, reads or closes a view of the shard's streams. Only opening needs the leader, or even
-    /// a replica. Since format 4.
+    /// a replica.
     StreamView(Box<ViewRequest>),
     /// Describes all replicas of the lane that the shard id maps to. The shard need not exist.
     Report,
@@ -183,23 +183,23 @@ pub enum RequestBody {
         from: Revision,
     },
     /// The revisions that show a past time, with every transaction that was committed by then.
-    /// Refused as [`RequestBody::Revision`]. Since format 4.
+    /// Refused as [`RequestBody::Revision`].
     AsOf {
         /// Keys of the shard.
         range: KeyRange,
         /// The time.
         time: Timestamp,
     },
-    /// A page of the versions of a key, the newest first. Since format 4.
+    /// A page of the versions of a key, the newest first.
     KeyHistory {
         /// The key.
         key: Bytes,
         /// The page has only older revisions.
         before: Option<Revision>,
     },
-    /// The size and the limits of the shard's history. Since format 4.
+    /// The size and the limits of the shard's history.
     History,
-    /// The smallest fencing tokens that the shard's locks can still have. Since format 4.
+    /// The smallest fencing tokens that the shard's locks can still have.
     ValidTokens,
     /// Delays new writes, at most for [`WRITES_DELAYED_MAX`] and a fifth of the time. Zero ends the
     /// delay. Prepared transactions continue.
@@ -251,16 +251,6 @@ impl RequestBody {
     pub fn replace_reader(&mut self, reader: impl FnOnce() -> Option<UserHash>) {
         if let Self::Range { user, .. } | Self::ExpiringRange { user, .. } = self {
             *user = reader();
-        }
-    }
-
-    /// Whether it stores an expiry time, which needs format 3.
-    #[must_use]
-    pub fn has_expiry(&self) -> bool {
-        match self {
-            Self::Command(command) => command.op.describe().expiry.is_some(),
-            Self::Leaderless(request) => request.op.expiry().is_some(),
-            _ => false,
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use atoll_api::refusal::{DEADLINE_PASSED, Refusal};
+use atoll_api::refusal::Refusal;
 use atoll_base::backoff::{doubled, with_jitter};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 
@@ -143,7 +143,7 @@ pub(crate) fn settle(failure: Failure, attempts: Attempts) -> Failure {
 fn deadline(last: &Failure, attempts: Attempts) -> Failure {
     let happened = if attempts.uncertain { Happened::Maybe } else { last.happened };
     if happened == Happened::No && matches!(Refusal::of(last), Some(Refusal::RateQuota { .. })) {
-        // Callers recognize a refusal by its whole text.
+        // Its advice says when the quota has room again.
         return last.clone();
     }
     let failed = attempts.failed;
@@ -152,8 +152,9 @@ fn deadline(last: &Failure, attempts: Attempts) -> Failure {
         (Code::DiskFull | Code::Overloaded | Code::Conflict, Happened::No) => last.code,
         _ => Code::DeadlineExceeded,
     };
-    let text = format!("{DEADLINE_PASSED} {failed} attempts, the last one: {}", last.message);
-    Failure::new(code, text).with_happened(happened).with_leader(last.leader)
+    let text = format!("deadline passed after {failed} attempts, the last one: {}", last.message);
+    let failure = Failure::new(code, text).with_reason(last.reason().to_vec());
+    failure.with_happened(happened).with_leader(last.leader)
 }
 
 /// How many retries a client may make, from how many calls it makes.

@@ -190,8 +190,8 @@ impl SnapshotRounds {
     /// Other failures than these are left to the next round, which meets them too.
     fn on_refusal(&mut self, failure: &Failure) {
         let Some(delay) = &mut self.delay else { return };
-        // Older builds count all of a delay that has ended early, and don't say for how long.
-        let old_wait = delay.time.min(WRITES_DELAYED_SHORT) * (PAUSE_PER_DELAY + 1);
+        // A leader pauses at least this long after a delay.
+        let least_wait = delay.time.min(WRITES_DELAYED_SHORT) * (PAUSE_PER_DELAY + 1);
         let wait = match (failure.code, failure.retry) {
             (Code::InvalidArgument | Code::PermissionDenied, _)
                 if delay.time > WRITES_DELAYED_SHORT =>
@@ -199,8 +199,8 @@ impl SnapshotRounds {
                 self.delay_max = WRITES_DELAYED_SHORT;
                 Duration::ZERO
             }
-            (Code::Overloaded, Retry::After(wait)) => wait.clamp(old_wait, SEARCH_MAX),
-            (Code::Overloaded, _) => old_wait,
+            (Code::Overloaded, Retry::After(wait)) => wait.clamp(least_wait, SEARCH_MAX),
+            (Code::Overloaded, _) => least_wait,
             _ => return,
         };
         delay.retry_after = delay.retry_after.max(Some(wait));
@@ -354,7 +354,7 @@ mod tests {
                         if now < leader.free_at && !time.is_zero() =>
                     {
                         let retry = Retry::After(leader.free_at - now);
-                        Err(Failure { retry, ..Failure::new(Code::Overloaded, "") })
+                        Err(Failure::new(Code::Overloaded, "").with_retry(retry))
                     }
                     RequestBody::DelayWrites { time } => {
                         delayed[part] = now..now + time;

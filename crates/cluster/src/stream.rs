@@ -27,21 +27,21 @@ pub enum StreamQuery {
     Info {
         /// The stream.
         stream: Bytes,
-        /// Leaves out the offsets of unacknowledged messages. Older nodes send them anyway.
+        /// Leaves out the offsets of unacknowledged messages.
         counts_only: bool,
         /// Leaves out the offsets of deferred messages, which no worker has.
         without_deferred: bool,
     },
-    /// The pauses, limits and schedules of the stream. Since format 5.
+    /// The pauses, limits and schedules of the stream.
     Controls {
         /// The stream.
         stream: Bytes,
         /// Asks only for the controls of this name. Such a consumer is listed even without any.
         only: Option<Bytes>,
-        /// Without `only`: the schedules to list. Older nodes list all.
+        /// Without `only`: the schedules to list.
         range: ScheduleRange,
     },
-    /// The jobs of a consumer. Since format 6.
+    /// The jobs of a consumer.
     Jobs {
         /// The stream.
         stream: Bytes,

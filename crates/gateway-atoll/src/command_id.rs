@@ -2,7 +2,6 @@
 //! another request with the same id.
 
 use atoll_api::CommandId;
-use atoll_base::Feature;
 use atoll_base::checksum::crc32c;
 use atoll_transport::call::command_id;
 use atoll_wire::v1 as pb;
@@ -19,7 +18,6 @@ impl Services {
         content: &impl Message,
     ) -> Option<CommandId> {
         let id = command_id(id?);
-        let has_checksums = self.ctx.cluster_format().has(Feature::RequestChecksums);
-        Some(CommandId { checksum: has_checksums.then(|| crc32c(&content.encode_to_vec())), ..id })
+        Some(CommandId { checksum: Some(crc32c(&content.encode_to_vec())), ..id })
     }
 }

@@ -22,12 +22,12 @@ use pb::response::Body;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::compat::has_several_keys;
 use super::expiry::{self, expires_at_ms};
 use super::range_snapshot::RangeSnapshot;
 use super::refused_step::{Part, refused_txn};
 use super::request::{guards_of, invalid, keys_of, keyspace_of, mismatch, refused};
 use super::response_size::{shorten_results, split_page};
+use super::single_shard::has_several_keys;
 
 /// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
@@ -41,7 +41,7 @@ impl Services {
     ) -> Result<(Scan, Option<RangeSnapshot>), Status> {
         let (scan, snapshot) = scan_of(keyspace, wire.clone()).await.map_err(refused)?;
         if wire.at_revision != 0 && wire.end.is_some() {
-            self.old_clients.on_single_shard_call(keyspace);
+            self.single_shard.on_call(keyspace);
         }
         scan.check_revision().await.map_err(refused)?;
         Ok((scan, snapshot))
@@ -317,7 +317,7 @@ impl kv_server::Kv for Services {
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let op = decode_delete(wire);
         if id.is_some() && op.end != KeyEnd::Single {
-            self.old_clients.on_single_shard_call(&keyspace);
+            self.single_shard.on_call(&keyspace);
         }
         match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
             Body::Delete(done) => Ok(Response::new(done)),
@@ -376,7 +376,7 @@ impl kv_server::Kv for Services {
             keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
         let id = self.id_for(wire.id.take(), &wire);
-        let guards = wire.guards.iter().map(|it| (it.lock.to_vec(), it.token)).collect();
+        let guards = wire.guards.len();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
@@ -386,7 +386,7 @@ impl kv_server::Kv for Services {
             catalog.partitioned().check_unused(parent, &op, what).map_err(refused)?;
         }
         if id.is_some() && has_several_keys(&op) {
-            self.old_clients.on_single_shard_call(&keyspace);
+            self.single_shard.on_call(&keyspace);
         }
         // A transaction without keys has no shard that could record its id.
         let reply = keyspace.carry_out_txn(op.clone(), id.zip(first_key(&op))).await;

@@ -3,7 +3,6 @@
 mod admin;
 mod auth;
 mod command_id;
-pub mod compat;
 mod coordination;
 mod diagnostics;
 mod expiry;
@@ -14,6 +13,7 @@ mod refused_step;
 mod request;
 mod response_size;
 mod session;
+pub mod single_shard;
 mod snapshots;
 mod streams;
 mod subjects;
@@ -34,7 +34,7 @@ use atoll_transport::grpc_service::GrpcService;
 use atoll_transport::stub::v1 as stub;
 use tonic::Status;
 
-use self::compat::OldClients;
+use self::single_shard::SingleShardCalls;
 pub use self::streams::LateReports;
 
 /// Implements all services of `atoll.v1`.
@@ -43,8 +43,8 @@ pub struct Services {
     pub ctx: Arc<NodeContext>,
     /// Carries out calls, and forwards the requests of sessions to other nodes.
     pub client: Client,
-    /// Serves the clients of older releases.
-    pub old_clients: OldClients,
+    /// Stops the splits of keyspaces whose clients need one shard.
+    pub single_shard: SingleShardCalls,
     /// The limit on the calls in flight of one session.
     pub requests_in_flight_max: usize,
     /// The limit on one gRPC message.

@@ -10,8 +10,6 @@ use atoll_gateway::deadline::request_timeout;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Status};
 
-use super::refused_step::refused_at;
-
 /// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Bounds of the part of a caller's timeout that is left for sending it an error.
@@ -86,7 +84,7 @@ pub(super) fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
 }
 
 pub(super) fn refused(failure: Failure) -> Status {
-    refused_at(&failure, None)
+    atoll_transport::status::to_status(&failure)
 }
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {

@@ -45,7 +45,7 @@ use atoll_runtime::shares::{
 };
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_transport::call::{decode_call, encode_answer};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, NODE, RELAY_TO, RELAYED_USER};
+use atoll_transport::limits::{MESSAGE_BYTES_MAX, NODE, RELAY_TO, RELAYED_USER};
 use atoll_transport::node_token::MEMBER_METADATA;
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::session_server;
@@ -59,7 +59,6 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deferred::Deferred;
 use self::records::Records;
 use super::Services;
-use super::compat::OldClients;
 
 /// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
@@ -72,8 +71,6 @@ const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
 struct Session {
     ctx: Arc<NodeContext>,
     client: Client,
-    /// Set if the client is a library of format 1.
-    old_client: Option<OldClients>,
     origin: CallerId,
     in_flight: AtomicUsize,
     in_flight_max: usize,
@@ -137,9 +134,7 @@ impl session_server::Session for Services {
             login = login.relayed(&String::from_utf8_lossy(&name)).map_err(|it| to_status(&it))?;
         }
         let attached = self.ctx.attach();
-        let is_old = !request.metadata().contains_key(FOLLOWS_SPLITS);
         let session = Arc::new(Session {
-            old_client: is_old.then(|| self.old_clients.clone()),
             ctx: self.ctx.clone(),
             client: self.client.clone(),
             origin: attached.origin,
@@ -262,12 +257,6 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
             answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
         );
     }
-    if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
-        let body = old.visit_copies(request).await;
-        return drop(
-            answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
-        );
-    }
     if let Some(body) = session.ctx.catalog.with(|it| read_view(it, &request.body)).map(Ok) {
         return drop(
             answers.send(Batch::now(vec![ShardResponse { origin, id, body, place: None }])).await,
@@ -334,7 +323,6 @@ impl Session {
                 let take_share = || self.take_share(&request, access, named_user.map(UserHash));
                 self.admit(&request, requester, take_share)?;
                 requester.inspect(|it| self.records.begin(it, &request, began));
-                self.old_client.iter().for_each(|old| old.on_request(&request));
                 access.set_owner(&mut request);
                 Ok((request, verdict))
             });
@@ -360,7 +348,7 @@ impl Session {
         Taken { refused, to_defer }
     }
 
-    /// A catalog read on a node without its replica, a barrier, or an old client's request for a lease.
+    /// A catalog read on a node without its replica, or a barrier.
     fn must_forward(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
             && matches!(
@@ -371,7 +359,6 @@ impl Session {
             )
             && !self.ctx.catalog.is_member()
             || matches!(request.body, RequestBody::Barrier { .. })
-            || self.old_client.as_ref().is_some_and(|old| old.may_have_copies(request))
     }
 
     /// Counts a request against its limit, or rejects it.

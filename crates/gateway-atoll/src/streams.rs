@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::queued_job::cut_error;
 use atoll_api::{DeliveryId, StreamOp, Token};
-use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_base::{Code, Failure, Happened};
 use atoll_client::observer::{CallMemory, Fetch};
 use atoll_client::{Appended, Consumer, Keyspace, MessageReader, StreamPosition};
 use atoll_cluster::ReadFrom;
@@ -26,7 +26,6 @@ use atoll_transport::call::{
     decode_named_job, decode_new_messages, decode_postponement, decode_read, decode_stream_options,
     decode_stream_update, encode_stream_info,
 };
-use atoll_transport::status::{Details, to_status_with};
 use atoll_transport::stub::v1::streams_server;
 use atoll_wire::v1 as pb;
 use pb::stream_consume_request::Request as IncomingCall;
@@ -51,11 +50,6 @@ const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 fn stopping() -> Status {
     let text = "this node is stopping, retry on another one";
     refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
-}
-
-/// As [`refused`], for a request that needs a consumer or schedule of the stream.
-fn refused_in(stream: &atoll_client::Stream) -> impl Fn(Failure) -> Status {
-    |it| to_status_with(&it, Details { stream: Some(stream.name()), ..Details::default() })
 }
 
 impl streams_server::Streams for Services {
@@ -202,7 +196,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamDeleteConsumerResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.delete_consumer(wire.consumer).await.map_err(refused_in(&stream))?;
+        stream.delete_consumer(wire.consumer).await.map_err(refused)?;
         Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
     }
 
@@ -219,7 +213,7 @@ impl streams_server::Streams for Services {
             }
             None => stream.pause(consumer).await,
         };
-        paused.map(|()| Response::new(pb::StreamPauseResponse {})).map_err(refused_in(&stream))
+        paused.map(|()| Response::new(pb::StreamPauseResponse {})).map_err(refused)
     }
 
     async fn resume(
@@ -228,7 +222,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamResumeResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.resume(wire.consumer).await.map_err(refused_in(&stream))?;
+        stream.resume(wire.consumer).await.map_err(refused)?;
         Ok(Response::new(pb::StreamResumeResponse {}))
     }
 
@@ -261,7 +255,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamDeleteScheduleResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.delete_schedule(wire.name).await.map_err(refused_in(&stream))?;
+        stream.delete_schedule(wire.name).await.map_err(refused)?;
         Ok(Response::new(pb::StreamDeleteScheduleResponse {}))
     }
 
@@ -302,7 +296,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamPauseScheduleResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.pause_schedule(wire.name).await.map_err(refused_in(&stream))?;
+        stream.pause_schedule(wire.name).await.map_err(refused)?;
         Ok(Response::new(pb::StreamPauseScheduleResponse {}))
     }
 
@@ -312,7 +306,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamResumeScheduleResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        stream.resume_schedule(wire.name).await.map_err(refused_in(&stream))?;
+        stream.resume_schedule(wire.name).await.map_err(refused)?;
         Ok(Response::new(pb::StreamResumeScheduleResponse {}))
     }
 
@@ -323,7 +317,7 @@ impl streams_server::Streams for Services {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
         let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
-        let job = stream.run_schedule_as_job(&wire.name).await.map_err(refused_in(&stream))?;
+        let job = stream.run_schedule_as_job(&wire.name).await.map_err(refused)?;
         Ok(Response::new(jobs::encode_published(job)))
     }
 
@@ -345,7 +339,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamListJobsResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream.clone());
-        jobs::list(&stream, wire).await.map(Response::new).map_err(refused_in(&stream))
+        jobs::list(&stream, wire).await.map(Response::new).map_err(refused)
     }
 
     async fn count_jobs(
@@ -354,7 +348,7 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamCountJobsResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        let counts = stream.count_jobs(wire.consumer).await.map_err(refused_in(&stream))?;
+        let counts = stream.count_jobs(wire.consumer).await.map_err(refused)?;
         Ok(Response::new(jobs::encode_counts(&counts)))
     }
 
@@ -467,7 +461,6 @@ impl streams_server::Streams for Services {
         let pb::StreamRejectRequest { stream, consumer, offset, token, reason, .. } = wire;
         let delivery = DeliveryId { stream, consumer, offset, token: Token(token) };
         let stream = keyspace.stream(delivery.stream.clone());
-        stream.require_feature(Feature::RejectedJobs).await.map_err(refused)?;
         let reject =
             |delivery| StreamOp::Reject { delivery, reason: cut_error(&reason).to_owned() };
         stream.end_delivery(&delivery, reject).await.map_err(refused)?;
@@ -483,7 +476,6 @@ impl streams_server::Streams for Services {
         let pb::StreamPostponeRequest { stream, consumer, offset, token, .. } = wire;
         let delivery = DeliveryId { stream, consumer, offset, token: Token(token) };
         let stream = keyspace.stream(delivery.stream.clone());
-        stream.require_feature(Feature::PostponedJobs).await.map_err(refused)?;
         let postpone = |delivery| StreamOp::Postpone { delivery, until };
         stream.end_delivery(&delivery, postpone).await.map_err(refused)?;
         Ok(Response::new(pb::StreamPostponeResponse {}))

@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use atoll_api::refusal::keyspace_over_quota;
 use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
-use atoll_base::{Code, Failure, Feature, Timestamp};
+use atoll_base::{Code, Failure, Timestamp};
 use atoll_client::{Client, Keyspace, OnceResponse, QueuedJobId, TxnResponse};
 use atoll_client_connection::ids::random;
 use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of, partition_of_name};
@@ -18,9 +18,10 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::Services;
-use super::refused_step::{Part, refused_at, refused_txn};
+use super::refused_step::{Part, refused_txn};
 use super::request::{guards_of, invalid, keyspace_of, mismatch, refused};
 use super::response_size::shorten_results;
+use atoll_transport::status::to_status_at;
 
 const CALL: &str = "/atoll.v1.Kv/Transact";
 /// Bounds the checks of leases and the lookups of keyspaces for one request.
@@ -49,18 +50,13 @@ pub(super) async fn run(
     let mut keyspaces = Vec::new();
     for (number, wire) in content.parts.into_iter().enumerate() {
         let keyspace = keyspace_of(client, &request, &wire.keyspace);
-        let guards = wire.guards.iter().map(|it| (it.lock.to_vec(), it.token)).collect();
+        let guards = wire.guards.len();
         let txn = add_part(&mut plan, &login, &keyspace, keyspace_ids.get(number).copied(), wire);
-        let txn = txn.await.map_err(|it| refused_at(&it, Some(&format!("parts[{number}]"))))?;
+        let txn = txn.await.map_err(|it| to_status_at(&it, Some(&format!("parts[{number}]"))))?;
         parts.push(Part { prefix: format!("parts[{number}]."), guards, txn });
         keyspaces.push(keyspace.name().to_owned());
     }
     plan.anchor().map_err(refused)?;
-    if !client.catalog().format().has(Feature::CommitOnce) {
-        // This node may have missed an upgrade, after which an earlier copy was applied.
-        let catalog = client.newest_catalog().await.map_err(refused)?;
-        catalog.format().require_feature(Feature::CommitOnce).map_err(refused)?;
-    }
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
     // With `otherwise` steps, a transaction whose compares fail is not tried again.
     let tries = plan.otherwise.is_empty().then_some(tries);
@@ -72,7 +68,7 @@ pub(super) async fn run(
     let done = done.map_err(|refused| match keyspace_over_quota(&refused.0) {
         Some(keyspace) => {
             let number = keyspaces.iter().position(|it| it == keyspace);
-            refused_at(&refused.0, number.map(|it| format!("parts[{it}]")).as_deref())
+            to_status_at(&refused.0, number.map(|it| format!("parts[{it}]")).as_deref())
         }
         None => refused_txn(refused, &parts),
     });

@@ -33,7 +33,7 @@ impl Services {
         let from = wire.from_revision;
         if from != 0 && wire.end.is_some() {
             // After a split, one revision can't resume a watch of both halves.
-            self.old_clients.on_single_shard_call(&keyspace);
+            self.single_shard.on_call(&keyspace);
         }
         let heartbeat = heartbeat_interval(wire.heartbeat_ms).map_err(refused)?;
         let form = Form { heartbeat, allows_fragments: wire.fragment };

@@ -1,6 +1,6 @@
 //! `etcdserverpb.KV`.
 
-use atoll_api::{Op, Reply};
+use atoll_api::{HistoryOp, Op, Reply};
 use atoll_base::{Feature, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{self, refused, unexpected};
@@ -126,7 +126,7 @@ impl kv_server::Kv for Etcd {
             return Ok(Response::new(answer));
         }
         let (op, outline) = txn::decode(wire);
-        let is_checked = outline.reads_past() && call.shard_checks_compactions();
+        let is_checked = outline.reads_past();
         let op = if outline.reads_range() && self.ctx.cluster_format().has(Feature::WholeEtcdRanges)
         {
             Op::EtcdRangeTxn(op)
@@ -154,7 +154,7 @@ impl kv_server::Kv for Etcd {
         let Ok(revision) = u64::try_from(request.get_ref().revision) else {
             return Err(refusal::compacted());
         };
-        match call.apply(self.ctx.etcd_compaction(Revision(revision))).await? {
+        match call.apply(Op::History(HistoryOp::CompactForEtcd(Revision(revision)))).await? {
             Reply::Compact { revision, compacted } => {
                 call.store.observe_compaction(compacted);
                 if request.get_ref().physical {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_base::checksum::crc32c_append;
-use atoll_base::{Code, Failure, Feature, NodeId, Revision};
+use atoll_base::{Code, Failure, NodeId, Revision};
 use atoll_client::Role;
 use atoll_client::erase::ERASE_METADATA;
-use atoll_cluster::{Catalog, Consistency, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_gateway::etcd::refusal::{self, refused};
 use atoll_gateway::etcd::translate;
 use atoll_gateway::response::RpcResult;
@@ -47,7 +47,7 @@ impl CallContext {
         if let Ok(ResponseBody::History(history)) = self.keyspace.ask(RequestBody::History).await {
             return history.oldest.max(history.oldest_for_etcd).max(self.store.compacted());
         }
-        // An older leader knows no such request. A read mostly brings the local replica up to date.
+        // The leader has not answered. A read mostly brings the local replica up to date.
         let _ = self.revision_now().await;
         if self.is_replaced() {
             return match self.keyspace.ask(RequestBody::Status).await {
@@ -58,15 +58,8 @@ impl CallContext {
         self.status().await.map_or(Revision::ZERO, |status| status.compacted)
     }
 
-    pub(super) fn shard_checks_compactions(&self) -> bool {
-        self.store.ctx.catalog.with(Catalog::format).has(Feature::EtcdCompactionChecks)
-    }
-
     /// Waits until the compacted versions are deleted, also in the local replica.
     pub(super) async fn history_collected(&self) -> Result<(), Status> {
-        if !self.store.ctx.catalog.with(Catalog::format).has(Feature::HistoryLimits) {
-            return Ok(());
-        }
         while let ResponseBody::History(history) =
             self.keyspace.ask(RequestBody::History).await.map_err(|f| refused(&f))?
             && history.is_collecting

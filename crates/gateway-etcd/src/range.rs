@@ -195,7 +195,7 @@ impl Plan {
 
     /// Refuses a compacted revision, which the shard may still keep for undo.
     pub(super) async fn check_revision(&self, call: &CallContext) -> Result<(), Failure> {
-        if self.needs_newest_compaction() && call.shard_checks_compactions() {
+        if self.needs_newest_compaction() {
             match call.keyspace.ask(RequestBody::History).await? {
                 ResponseBody::History(it) => call.store.observe_compaction(it.oldest_for_etcd),
                 other => return Err(unexpected("a request for history", &other)),

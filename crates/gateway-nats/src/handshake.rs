@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Secret};
 use atoll_cluster::subjects::MESSAGE_BYTES_MAX;
 use atoll_gateway::access::{Access, Login, Remote, Stage};
@@ -50,7 +50,7 @@ impl Handshake {
         let mut info = serde_json::json!({
             "server_id": format!("ATOLL-{:016x}-{}", ctx.cluster, ctx.node),
             "server_name": super::info::server_name(ctx.node),
-            "version": super::version::announced(ctx.cluster_format()),
+            "version": super::version::ANNOUNCED,
             "proto": 1,
             "go": "",
             "host": local.ip().to_string(),
@@ -58,10 +58,8 @@ impl Handshake {
             "headers": true,
             "max_payload": MESSAGE_BYTES_MAX,
             "client_id": number,
+            "jetstream": true,
         });
-        if ctx.cluster_format().has(Feature::JetStream) {
-            info["jetstream"] = true.into();
-        }
         // Also in the mode `observe`: some clients send credentials only then.
         if self.access.mode() != AuthMode::Off {
             info["auth_required"] = true.into();

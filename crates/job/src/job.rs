@@ -158,12 +158,6 @@ impl Job {
         self
     }
 
-    /// True if it has options, which need cluster format 3.
-    #[must_use]
-    pub fn has_options(&self) -> bool {
-        self.files.iter().any(|(name, _)| name.starts_with(PREFIX))
-    }
-
     /// True if it has the option `name` with this value.
     #[must_use]
     pub fn has_option(&self, name: &str, value: &str) -> bool {

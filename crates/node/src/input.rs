@@ -46,7 +46,7 @@ pub enum Input {
     Catalog(Vec<Descriptor>),
     /// In-sync records of primary-backup shards that changed in the catalog.
     InSync(Vec<(ShardId, InSyncRecord)>),
-    /// The cluster format. Format 1 applies until this input arrives.
+    /// The cluster format. The oldest one applies until this input arrives.
     Format(ClusterFormat),
     /// What admission needs to know of the catalog, beyond descriptors.
     CatalogSummary {

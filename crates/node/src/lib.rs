@@ -32,7 +32,7 @@
 //!
 //! During an upgrade some nodes run an older build, so new encodings are gated on the cluster
 //! format. Leaders reject a command until the cluster has the format that `Op::describe` names.
-//! Guard anything else with `turn.format.require_feature(Feature::Streams)?`. Gateways and
+//! Guard anything else with `turn.format.require_feature(Feature::Barriers)?`. Gateways and
 //! clients check `catalog.format()`. See `docs/formats/README.md`.
 //!
 //! # Map

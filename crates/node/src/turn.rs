@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Event, KeyRange, TimeDispute, Unsettled};
+use atoll_api::{Event, KeyRange, Unsettled};
 use atoll_base::{
-    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, Retry, ShardId, Time, Timestamp,
-    injected_bug,
+    ClusterFormat, Code, Failure, KeyspaceId, NodeId, Retry, ShardId, Time, Timestamp, injected_bug,
 };
 use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
@@ -83,12 +82,10 @@ pub(crate) struct TurnContext {
     pub(crate) catalog_voters: Vec<NodeId>,
     /// The shards whose leaders need the size of their keys.
     pub(crate) sizes_wanted: BTreeSet<ShardId>,
-    /// The cluster format. [`ClusterFormat::require`] rejects newer features.
+    /// The cluster format. Commands of a newer one are refused.
     pub(crate) format: ClusterFormat,
     /// See `Input::CatalogSummary`.
     pub(crate) catalog_format: ClusterFormat,
-    /// A shard has shown that entries may carry disputes, whether or not this node knows the format.
-    pub(crate) shard_takes_disputes: bool,
     pub(crate) jobs_keyspace: Option<KeyspaceId>,
     /// Why new writes are refused, while the disk is (nearly) full.
     pub(crate) disk_full: Option<Failure>,
@@ -159,9 +156,8 @@ impl TurnContext {
             health: Health::default(),
             catalog_voters: Vec::new(),
             sizes_wanted: BTreeSet::new(),
-            format: ClusterFormat::FIRST,
-            catalog_format: ClusterFormat::FIRST,
-            shard_takes_disputes: false,
+            format: ClusterFormat::OLDEST,
+            catalog_format: ClusterFormat::OLDEST,
             jobs_keyspace: None,
             disk_full: None,
             over_quota: BTreeMap::new(),
@@ -203,21 +199,9 @@ impl TurnContext {
         if self.has_compared_clocks() { self.clock.earliest() } else { Timestamp(0) }
     }
 
-    pub(crate) fn writes_disputes(&self) -> bool {
-        self.format.has(Feature::UnreliableDates) || self.shard_takes_disputes
-    }
-
-    /// What an entry of this turn says about its stamp.
-    pub(crate) fn entry_dispute(&self) -> TimeDispute {
-        match self.writes_disputes() {
-            true => self.clock.dispute,
-            false => TimeDispute::default(),
-        }
-    }
-
     /// The time by which an entry of this turn ends the delays, pauses and ages of streams.
     pub(crate) fn stream_time(&self) -> Timestamp {
-        Timestamp(self.wall.0.saturating_sub(self.entry_dispute().earlier_ms))
+        Timestamp(self.wall.0.saturating_sub(self.clock.dispute.earlier_ms))
     }
 
     /// The times that an entry of this turn holds possible.
@@ -281,7 +265,7 @@ impl TurnContext {
              be compacted; save what can be read, then drop and restore the keyspace",
             self.config.node
         );
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
+        Err(Failure::new(Code::Damaged, text).with_retry(Retry::Never))
     }
 
     /// Refuses a request, with the advice to retry, while this node switches to the catalog's format.

@@ -48,9 +48,9 @@ pub enum PeerBody {
     Raft(atoll_raft::Message),
     /// Between the replicas of a leaderless shard.
     Leaderless(ExchangeMessage),
-    /// The sender's disk is full. Repeated while that lasts. Since format 3.
+    /// The sender's disk is full. Repeated while that lasts.
     DiskFull,
-    /// Asks for a value that the sender can't read. Since format 6.
+    /// Asks for a value that the sender can't read.
     ValueRequest {
         /// Which of the keyspace's trees has it, as an index into `Tree::of_keyspace`.
         tree: u32,
@@ -59,14 +59,14 @@ pub enum PeerBody {
     },
     /// What the sender has under a requested key. The receiver recognizes it by its checksum.
     ValueReply(Bytes),
-    /// Which entries a member lacks, so that the next leader has them too. Since format 6.
+    /// Which entries a member lacks, so that the next leader has them too.
     LogNeeded {
         /// The member.
         node: NodeId,
         /// The first entry to keep for it; `None` when it has caught up.
         first: Option<LogIndex>,
     },
-    /// Tells the receiver of a snapshot that a follower with data is up to date. Since format 6.
+    /// Tells the receiver of a snapshot that a follower with data is up to date.
     HasSpareCopy,
     /// Requests a chunk of the snapshot that ends at `(index, term)`.
     SnapshotPull {

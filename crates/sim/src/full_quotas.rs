@@ -46,6 +46,6 @@ impl FullQuotas {
             && command.id.is_some()
             && command.op.describe().space == Space::Grows;
         let refusal = || Failure::new(Code::DiskFull, "the keyspace is over its byte quota");
-        is_refused.then(|| Failure { retry: Retry::Never, ..refusal() })
+        is_refused.then(|| refusal().with_retry(Retry::Never))
     }
 }

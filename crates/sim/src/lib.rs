@@ -56,7 +56,7 @@ pub mod slow_move;
 mod timeline;
 pub mod trace;
 mod traffic;
-mod upgrades;
+mod upgrade;
 pub mod value;
 mod world;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
-use atoll_base::{ClusterFormat, Feature, Rng};
+use atoll_base::{ClusterFormat, Rng};
 
 use crate::extra::Extra;
 use crate::faults::{FaultKind, Scale, Schedule};
@@ -13,7 +13,7 @@ use crate::outages;
 use crate::regions::Regions;
 use crate::script::Script;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
-use crate::upgrades::Upgrades;
+use crate::upgrade::Upgrade;
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
@@ -84,7 +84,7 @@ pub(crate) struct Mix {
     /// Whether removed members return before their replicas are retired.
     pub(crate) has_returns: bool,
     /// Set if the cluster begins at a released format.
-    pub(crate) upgrades: Option<Upgrades>,
+    pub(crate) upgrade: Option<Upgrade>,
 }
 
 impl Mix {
@@ -120,10 +120,9 @@ impl Mix {
             settings.1.write_weight = HEAVY_WRITE_WEIGHT;
         }
         if shape.reshapes {
-            // With an archive, sessions that don't fit into memory are not forgotten.
-            let has_archive = mix.first_format().has(Feature::SessionArchive);
+            // Sessions that don't fit into memory go to the archive.
             let has_one_shots = options.script.as_deref().is_some_and(Script::has_one_shots);
-            let is_small = has_archive && (has_one_shots || options.seed.is_multiple_of(2));
+            let is_small = has_one_shots || options.seed.is_multiple_of(2);
             settings.1.state_machine.clients_max = if is_small { 2 } else { 100_000 };
             mix.operator_pause = Duration::from_millis(50);
         }
@@ -132,22 +131,12 @@ impl Mix {
 
     /// The format with which the cluster is founded.
     pub(crate) fn first_format(&self) -> ClusterFormat {
-        self.upgrades.as_ref().map_or(ClusterFormat::NEWEST, |it| it.first)
+        if self.upgrade.is_some() { ClusterFormat::OLDEST } else { ClusterFormat::NEWEST }
     }
 
     /// A run in which groups may shrink, or have witnesses, tolerates no damage.
     fn may_damage_logs(&self) -> bool {
         !self.has_half_failures && !self.has_returns
-    }
-
-    /// Lets the cluster begin at a released format that has its protocols and regions.
-    fn draw_upgrades(&mut self, shape: &Shape, rng: &mut Rng) {
-        let oldest = match shape.primary_backup {
-            _ if !self.regions.nodes.is_empty() => Feature::Regions.format(),
-            Some(_) => Feature::PrimaryBackup.format(),
-            None => ClusterFormat::FIRST,
-        };
-        self.upgrades = Some(Upgrades::random(rng, oldest, shape.duration));
     }
 
     fn draw(&mut self, options: &Options, shape: &mut Shape, rng: &mut Rng) {
@@ -205,7 +194,7 @@ impl Mix {
             self.full_quotas = FullQuotas::random(&mut rng, shape.duration);
         }
         if let Some(mut rng) = upgrade_rng {
-            self.draw_upgrades(shape, &mut rng);
+            self.upgrade = Some(Upgrade::random(&mut rng, shape.duration));
         }
     }
 

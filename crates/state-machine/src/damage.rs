@@ -137,7 +137,7 @@ impl ApplyBatch<'_> {
         }
         let text = "the write took effect, but the previous value is damaged";
         let failure = Failure::new(Code::Damaged, text).with_happened(Happened::Yes);
-        Ok(Reply::Failed(Failure { retry: Retry::Never, ..failure }))
+        Ok(Reply::Failed(failure.with_retry(Retry::Never)))
     }
 
     /// The session keeps the refusal, so that a retry takes no effect either (SESSION-1).
@@ -147,11 +147,11 @@ impl ApplyBatch<'_> {
              and restore the keyspace",
             self.kv.scope.shard
         );
-        let failure = Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) };
+        let failure = Failure::new(Code::Damaged, text).with_retry(Retry::Never);
         let Some(id) = command.id else { return Reply::Failed(failure) };
         match self.load_session(id.client, usize::MAX) {
             // It may be the retry of a command that was applied.
-            Err(_) => return Reply::Failed(Failure { happened: Happened::Maybe, ..failure }),
+            Err(_) => return Reply::Failed(failure.with_happened(Happened::Maybe)),
             Ok(Some(refusal)) => return refusal,
             Ok(None) => {}
         }

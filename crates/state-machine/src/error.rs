@@ -115,7 +115,7 @@ pub(crate) fn damaged(error: &MachineError) -> Failure {
     let failure = Failure::new(Code::Damaged, format!("{error}{cause}"));
     match error {
         // A node does not return this while it can fetch the value from another voter.
-        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
+        MachineError::DamagedValue { .. } => failure.with_retry(Retry::Never),
         _ => failure,
     }
 }

@@ -37,7 +37,7 @@ impl Share {
             "user {user} would have {wanted} {what} in shard {shard}, limit for this user {limit}"
         );
         // The refusal is stored with its command, so a retry can't succeed.
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+        Err(Failure::new(Code::Overloaded, text).with_retry(Retry::Never))
     }
 }
 

@@ -63,11 +63,7 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Sto
 /// succeed. Earlier rules have the default advice in these bytes.
 pub(crate) fn at_limit(text: String, rules: FormatRules) -> Failure {
     let failure = Failure::new(Code::Overloaded, text);
-    if rules.has(Feature::FinalLimitRefusals) {
-        Failure { retry: Retry::Never, ..failure }
-    } else {
-        failure
-    }
+    if rules.has(Feature::FinalLimitRefusals) { failure.with_retry(Retry::Never) } else { failure }
 }
 
 /// Refuses a `what` of over `limit` bytes.

@@ -21,14 +21,10 @@ pub fn from_base64(text: &str) -> Result<Bytes, String> {
 /// # Errors
 /// A message with the text and the cause.
 pub fn from_hex(text: &str) -> Result<Bytes, String> {
-    let digits: Option<Vec<u8>> = text.chars().map(|c| c.to_digit(16).map(|d| d as u8)).collect();
-    match digits {
-        Some(d) if d.len() % 2 == 0 => Ok(d.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()),
-        _ => Err(format!(
-            "\"{}\" is not hexadecimal: two digits per byte are expected",
-            text.escape_debug()
-        )),
-    }
+    let refuse = |_| {
+        format!("\"{}\" is not hexadecimal: two digits per byte are expected", text.escape_debug())
+    };
+    hex::decode(text).map(Bytes::from).map_err(refuse)
 }
 
 /// Formats bytes for display, escaping control characters and invalid UTF-8.

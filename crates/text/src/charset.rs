@@ -1,12 +1,13 @@
-//! Detects the character encoding, and converts to UTF-8.
+//! Converts to UTF-8 from the encoding that a byte order mark or the user names.
 
 use std::io::{self, Cursor, Read};
 use std::str::FromStr;
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 use crate::error::invalid_data;
 use crate::head::{Source, put_back, read_head};
+use crate::text::MARK;
 
 /// Bytes converted at once.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -15,7 +16,7 @@ const UTF_32_MARKS: [&[u8]; 2] = [b"\xff\xfe\0\0", b"\0\0\xfe\xff"];
 /// The character encoding of the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Charset {
-    /// UTF-8 or UTF-16, detected from the first bytes.
+    /// The encoding that a byte order mark names, or else UTF-8.
     #[default]
     Detect,
     /// Raw bytes, neither decoded nor validated.
@@ -41,36 +42,39 @@ impl FromStr for Charset {
 }
 
 /// Returns `source` as UTF-8 without a byte order mark and, if that needs no conversion, the
-/// length of the mark.
+/// length of the mark. With `has_flag`, a refusal may advise `--encoding`.
 pub(crate) fn decoded(
     mut source: Source<'_>,
     charset: Charset,
+    has_flag: bool,
 ) -> io::Result<(Source<'_>, Option<u64>)> {
     if charset == Charset::Bytes {
         return Ok((source, Some(0)));
     }
-    let head = read_head(&mut source, |head| match head {
-        [b'\n'] => false,
-        // In UTF-16LE the zero of the first newline is still to come.
-        [1..=255, 0, 1..=255, 0, rest @ .., b'\n'] => rest.len() % 2 == 0 && !rest.contains(&b'\n'),
-        [] | [_] | [0xef, 0xbb] => true,
-        _ => head.len() < 4 && (head.contains(&0) || head[0] == 0xff),
-    })?;
+    let is_part_of_mark = |head: &[u8]| {
+        let mut marks = UTF_32_MARKS.into_iter().chain([MARK.as_bytes()]);
+        marks.any(|it| it.len() > head.len() && it.starts_with(head))
+    };
+    let head =
+        read_head(&mut source, |head| is_part_of_mark(head) || head.len() == 1 && head != b"\n")?;
     if UTF_32_MARKS.iter().any(|mark| head.starts_with(mark)) {
         return Err(invalid_data("the input is UTF-32: save it as UTF-8 or UTF-16"));
     }
-    // Fields that are separated by zeros look like UTF-16, except for their newlines.
-    let fits = |newline: &[u8]| !head.contains(&b'\n') || head.chunks(2).any(|it| it == newline);
     let (encoding, mark) = match (charset, Encoding::for_bom(&head)) {
         (Charset::Named(named), Some((marked, len))) if marked == named => (named, len),
         (Charset::Named(named), _) => (named, 0),
         (_, Some(marked)) => marked,
-        // Most text starts with ASCII, so in UTF-16 every second byte is zero.
-        _ => match head[..] {
-            [1..=255, 0, 1..=255, 0, ..] if fits(b"\n\0") => (UTF_16LE, 0),
-            [0, 1..=255, 0, 1..=255, ..] if fits(b"\0\n") => (UTF_16BE, 0),
-            _ => (UTF_8, 0),
-        },
+        // UTF-16 without a mark would pass as UTF-8, with a zero in every character.
+        _ if let [0, b'\t'..=b'~', ..] | [b'\t'..=b'~', 0, ..] = head[..] => {
+            let name = if head[0] == 0 { "utf-16be" } else { "utf-16le" };
+            let mut why =
+                format!("the input begins like {name} without a byte order mark: save it as UTF-8");
+            if has_flag {
+                why += &format!(", or give --encoding {name} or --encoding utf-8");
+            }
+            return Err(invalid_data(why));
+        }
+        _ => (UTF_8, 0),
     };
     let mut source = put_back(head, source);
     source.read_exact(&mut [0; 3][..mark])?;

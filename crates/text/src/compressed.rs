@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use bzip2::bufread::MultiBzDecoder;
-use flate2::bufread::{GzDecoder, ZlibDecoder};
+use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
@@ -21,12 +21,12 @@ pub(crate) fn decompressed(source: Source<'_>) -> io::Result<(Source<'_>, bool)>
     let Some(signature) = signature else { return Ok((source, false)) };
     let source = BufReader::new(source);
     let content: Source<'_> = match signature {
-        Signature::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(source)))),
+        Signature::Gzip => Box::new(MultiGzDecoder::new(source)),
         Signature::Zlib => Box::new(ZlibStreams(Some(ZlibDecoder::new(source)))),
         Signature::Zstd => Box::new(ZstdFrames { source, frame: FrameDecoder::new() }),
         Signature::Bzip2 => Box::new(MultiBzDecoder::new(source)),
         Signature::Xz => Box::new(XzReader::new_mem_limit(source, true, XZ_KIB_MAX)),
-        Signature::Other(..) => return Err(refusal(signature)),
+        Signature::Other(..) | Signature::Binary(_) => return Err(refusal(signature)),
     };
     Ok((content, true))
 }
@@ -40,6 +40,9 @@ pub(crate) fn checked(content: Source<'_>) -> io::Result<Source<'_>> {
 fn refusal(signature: Signature) -> io::Error {
     invalid_data(match signature {
         Signature::Other(what, remedy) => format!("the input is {what}: {remedy}"),
+        Signature::Binary(kind) => {
+            format!("the input is a {kind} file, not text: unpack it, or save its rows as CSV")
+        }
         _ => "the input is compressed twice: decompress it once".to_owned(),
     })
 }
@@ -54,38 +57,10 @@ impl<R: BufRead> Read for ZlibStreams<R> {
             if len > 0 || buffer.is_empty() {
                 return Ok(len);
             }
-            let has_more = skip_zeros(stream.get_mut())?;
+            let has_more = !stream.get_mut().fill_buf()?.is_empty();
             self.0 = self.0.take().filter(|_| has_more).map(|it| ZlibDecoder::new(it.into_inner()));
         }
         Ok(0)
-    }
-}
-
-/// Reads all members of a gzip file. Zeros may follow them, as tapes and `dd` add.
-struct GzipMembers<R>(Option<GzDecoder<R>>);
-
-impl<R: BufRead> Read for GzipMembers<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while let Some(member) = &mut self.0 {
-            let len = member.read(buffer)?;
-            if len > 0 || buffer.is_empty() {
-                return Ok(len);
-            }
-            let has_more = skip_zeros(member.get_mut())?;
-            self.0 = self.0.take().filter(|_| has_more).map(|it| GzDecoder::new(it.into_inner()));
-        }
-        Ok(0)
-    }
-}
-
-/// False if only zeros were left.
-fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
-    loop {
-        let bytes = source.fill_buf()?;
-        match bytes.iter().take_while(|byte| **byte == 0).count() {
-            0 => return Ok(!bytes.is_empty()),
-            zeros => source.consume(zeros),
-        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! Reads the text of users' files and pipes, as editors, Windows and spreadsheets save it.
 //!
 //! ```text
-//!  bytes ─> decompress ─> decode to UTF-8 ─> Text ─┬─> read_to_string   settings, transactions
-//!                                                  ├─> Lines            messages, passwords
-//!                                                  └─> RecordReader     CSV, TSV, JSON
+//!  bytes ─┬─> decode to UTF-8 ─> read_to_string                   settings, passwords, transactions
+//!         └─> decompress ─> decode ─> Text ─┬─> Lines             messages
+//!                                           └─> RecordReader      CSV, TSV, JSON
 //! ```
 //!
-//! Compression and UTF-16 are recognized by the first bytes, not by a name. No step waits for more
+//! Compression and a byte order mark are recognized by the first bytes, not by a name. No step waits for more
 //! input than it needs, so a line from a pipe is returned as soon as it is complete.
 //!
 //! [`quantity`], [`print`](mod@print) and `finding` serve both the server and the commands.
@@ -14,6 +14,7 @@
 mod binary;
 mod charset;
 mod compressed;
+mod date;
 mod error;
 #[cfg(feature = "finding")]
 pub mod finding;
@@ -27,7 +28,7 @@ mod text;
 
 pub use binary::{Decode, escaped, from_base64, from_hex};
 pub use charset::Charset;
+pub use date::parse_rfc3339;
 pub use error::TextError;
 pub use lines::Lines;
-pub use signature::is_zlib;
 pub use text::{Text, read_file, read_file_lossy, read_first_line, read_to_string};

@@ -1,4 +1,7 @@
 //! Parses sizes and durations with units, for flags and settings.
+//!
+//! The libraries `bytesize` and `humantime` guess where these refuse: they read `0.5` as 0 bytes,
+//! `1.000MiB` as 1 MiB, and `1M` as a month.
 
 use std::time::Duration;
 

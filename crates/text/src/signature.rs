@@ -3,6 +3,7 @@
 use std::io;
 
 use flate2::bufread::ZlibDecoder;
+use infer::MatcherType::{Archive, Book, Doc, Image};
 
 use self::Signature::Other;
 use crate::head::{Source, put_back, read_head};
@@ -21,9 +22,10 @@ pub(crate) enum Signature {
     Xz,
     /// A format that is not read, and the remedy.
     Other(&'static str, &'static str),
+    /// The same for a format that `infer` knows, by its usual extension.
+    Binary(&'static str),
 }
 
-const UNPACK: &str = "unpack it, and give the files in it";
 const DECOMPRESS: &str = "decompress it, or use gzip, zstd, bzip2 or xz";
 const SAVE: &str = "save its rows as CSV with a header, or as JSON Lines";
 
@@ -34,7 +36,7 @@ const HADOOP_BLOCKS: Signature = Other(
     "convert it with `hadoop fs -text`, or write it with gzip",
 );
 
-/// The first bytes of each format; `?` stands for a digit.
+/// The first bytes of the formats that are read, and of those that `infer` misses; `?` stands for a digit.
 const STARTS: &[(&[u8], Signature)] = &[
     (b"\x1f\x8b\x08", Signature::Gzip),
     (b"\x28\xb5\x2f\xfd", Signature::Zstd),
@@ -44,16 +46,9 @@ const STARTS: &[(&[u8], Signature)] = &[
     // No blocks.
     (b"BZh?\x17\x72\x45\x38\x50\x90", Signature::Bzip2),
     (b"\xfd7zXZ\0", Signature::Xz),
-    (
-        b"PK\x03\x04",
-        Other("a zip archive or a workbook", "unpack the archive, or save the sheet as CSV"),
-    ),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1", Other("a Microsoft Office document", SAVE)),
-    (b"7z\xbc\xaf\x27\x1c", Other("a 7z archive", UNPACK)),
-    (b"Rar!\x1a\x07", Other("a RAR archive", UNPACK)),
     (b"\x04\x22\x4d\x18", Other("compressed with lz4", DECOMPRESS)),
-    (b"\xff\x06\0\0sNaPpY", Other("compressed with snappy", DECOMPRESS)),
     (b"\x1f\x9d\x90", Other("compressed with compress", DECOMPRESS)),
+    (b"\xff\x06\0\0sNaPpY", Other("compressed with snappy", DECOMPRESS)),
     (b"\x89LZO\0", Other("compressed with lzop", DECOMPRESS)),
     (b"]\0\0\x80\0", Other("compressed with lzma", DECOMPRESS)),
     (b"PAR1\x15", Other("a Parquet file", SAVE)),
@@ -62,10 +57,6 @@ const STARTS: &[(&[u8], Signature)] = &[
     (b"\xff\xff\xff\xff", ARROW),
     (b"SEQ\x06", Other("a SequenceFile of Hadoop", "convert it with `hadoop fs -text`")),
     (b"RCF\x01", Other("an RCFile of Hive", SAVE)),
-    (
-        b"SQLite format 3\0",
-        Other("an SQLite database", "save a table with `sqlite3 -csv -header FILE 'SELECT ...'`"),
-    ),
     (b"\x80\x04\x95", PICKLE),
     (b"\x80\x05\x95", PICKLE),
     (b"\x93NUMPY", Other("an array of NumPy", SAVE)),
@@ -96,8 +87,8 @@ impl Signature {
 
     fn of(head: &[u8]) -> Option<Self> {
         // A tar archive begins with the name of a file, which may look like anything.
-        if is_tar(head) {
-            return Some(Other("a tar archive", "unpack it with `tar -xf`, and give its files"));
+        if head.contains(&0) && infer::archive::is_tar(head) {
+            return Some(Self::Binary("tar"));
         }
         let fits = |(byte, wanted): (&u8, &u8)| match wanted {
             b'?' => byte.is_ascii_digit(),
@@ -109,25 +100,20 @@ impl Signature {
         match STARTS.iter().chain(words).find(|(start, _)| starts_with(start)) {
             Some((_, found)) => Some(*found),
             None if is_zlib(head) => Some(Self::Zlib),
-            None => is_hadoop_block(head).then_some(HADOOP_BLOCKS),
+            None if is_hadoop_block(head) => Some(HADOOP_BLOCKS),
+            // Some of its signatures are a few letters, with which a text may begin too.
+            None if !head.contains(&0) && !infer::archive::is_zip(head) => None,
+            None => infer::get(head)
+                .filter(|it| matches!(it.matcher_type(), Archive | Book | Doc | Image))
+                .map(|it| Self::Binary(it.extension())),
         }
     }
-}
-
-/// Checks the checksum of the header, since old archives have no signature.
-fn is_tar(head: &[u8]) -> bool {
-    let Some(header) = head.get(..HEAD_BYTES).filter(|it| it.contains(&0)) else { return false };
-    let field = &header[148..156];
-    let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
-    let digits = std::str::from_utf8(field).unwrap_or_default().trim_matches(['\0', ' ']);
-    u32::from_str_radix(digits, 8) == Ok(sum(header) - sum(field) + sum(&[b' '; 8]))
 }
 
 /// Whether a file that begins with `head` is compressed with zlib.
 ///
 /// The two bytes of the header (RFC 1950) may also begin a text, such as `x^2`, in any encoding.
-#[must_use]
-pub fn is_zlib(head: &[u8]) -> bool {
+fn is_zlib(head: &[u8]) -> bool {
     if !matches!(head, [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..]) {
         return false;
     }

@@ -23,14 +23,14 @@ pub struct Text<'a> {
 }
 
 impl<'a> Text<'a> {
-    /// Reads the first bytes to detect compression and encoding.
+    /// Reads the first bytes to find the compression and the byte order mark.
     ///
     /// # Errors
     /// Those of the source; `InvalidData` for a known format that is not text.
     pub fn new(source: impl Read + Send + 'a, charset: Charset) -> io::Result<Self> {
         let (content, is_compressed) = decompressed(Box::new(source))?;
         let content = if is_compressed { checked(content)? } else { content };
-        let (content, mark) = decoded(content, charset)?;
+        let (content, mark) = decoded(content, charset, true)?;
         Ok(Self { content, is_compressed, start: mark.filter(|_| !is_compressed) })
     }
 
@@ -74,7 +74,7 @@ pub fn read_file(path: &Path) -> io::Result<String> {
 /// As [`read_file`], but replaces what is not UTF-8. For keys, whose comments may have any encoding.
 ///
 /// # Errors
-/// Those of the file; `InvalidData` for a known format that is not text.
+/// Those of the file; `InvalidData` for invalid UTF-16.
 pub fn read_file_lossy(path: &Path) -> io::Result<String> {
     Ok(plain_lines(&String::from_utf8_lossy(&read_bytes(File::open(path)?)?)))
 }
@@ -89,8 +89,8 @@ pub fn read_first_line(path: &Path, bytes_max: usize) -> io::Result<String> {
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Reads all text of a source in UTF-8 or UTF-16. Lines end with LF in the result, and begin
-/// with no byte order mark.
+/// Reads all text of a source in UTF-8, or in UTF-16 with its mark. Lines end with LF in the
+/// result, and begin with no byte order mark.
 ///
 /// # Errors
 /// Those of the source; `InvalidData`, with the line, for another encoding.
@@ -106,7 +106,10 @@ pub fn read_to_string(source: impl Read + Send) -> io::Result<String> {
 
 fn read_bytes(source: impl Read + Send) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    Text::new(source, Charset::Detect)?.take(STRING_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    decoded(Box::new(source), Charset::Detect, false)?
+        .0
+        .take(STRING_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > STRING_BYTES_MAX {
         return Err(invalid_data(format!("the text is longer than {STRING_BYTES_MAX} bytes")));
     }

@@ -7,15 +7,16 @@ use tonic::transport::Endpoint;
 /// The header in which a node reports its maximum message size to a client. A larger message would
 /// end the session stream and fail every other call on it.
 pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
-/// The header with which a client declares that it follows its keys through splits and merges.
+/// The header with which a client declares that it follows its keys through splits and merges. Only
+/// nodes of 0.5.0 read it.
 pub const FOLLOWS_SPLITS: &str = "atoll-follows-splits";
 /// The header with which a client of `atoll.v1.Subjects` declares that it reads `denied` frames.
 pub const READS_DENIED: &str = "atoll-reads-denied";
 /// The header with which a client asks a node to relay its session to the node with this id. The
-/// response repeats it, since older builds would serve the session themselves.
+/// response repeats it, which tells the client that the session was relayed.
 pub const RELAY_TO: &str = "atoll-relay-to";
 /// The header in which a relaying node names the session's user, or nobody. The response repeats
-/// it, since older builds would serve the session with the rights of the node.
+/// it, which tells the relaying node that the session has only that user's rights.
 pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
 /// The header in which a client names the founding id of its cluster, so that another cluster refuses
 /// the call. If it is [`ANY_CLUSTER`], the response has the id. In a refusal it is `other`.

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use atoll_api::refusal::{self, Refusal};
+use atoll_api::refusal;
 use atoll_base::{Code, Failure, Happened, NodeId, Retry};
 use atoll_wire::v1 as pb;
 use prost::Message;
@@ -24,8 +24,8 @@ pub const DETAILS_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
 /// Longest message text put into a status; statuses travel in headers.
 const STATUS_TEXT_BYTES_MAX: usize = 2048;
-/// A refusal repeats the names in its text. If that is longer, a status has no room for both.
-const REFUSAL_TEXT_BYTES_MAX: usize = 512;
+/// A reason repeats the names in its message, so a status has room only for their beginnings.
+const REASON_VALUE_BYTES_MAX: usize = 128;
 /// The trailer with the ticket of a transaction whose outcome is unknown.
 pub const TICKET_METADATA: &str = "atoll-ticket";
 /// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
@@ -55,67 +55,53 @@ pub fn encode_failure(failure: &Failure) -> pb::Failure {
         leader: failure.leader.unwrap_or_default().0,
         message: failure.message.clone(),
         code_name: failure.code.name().to_owned(),
-        refusal: Refusal::of(failure).map(Refusal::encode).unwrap_or_default(),
+        reason: failure.reason().to_vec(),
         ..Default::default()
     }
 }
 
 /// Decodes a failure. An unknown code from a newer server becomes `internal`, with its name in the
 /// message; the outcome, retry advice and leader hint are preserved.
-///
-/// A refusal gets the text of this build, so that [`Refusal::of`] finds it whatever the sender wrote.
-/// An older node sends only the text.
 #[must_use]
 pub fn decode_failure(wire: pb::Failure) -> Failure {
     let known = u16::try_from(wire.code).ok().and_then(Code::from_u16);
-    let message = match (known, Refusal::decode(&wire.refusal)) {
-        (Some(_), Some(refusal)) => refusal.to_string(),
-        (Some(_), None) => wire.message,
-        (None, _) => format!("{} (unknown code {} {})", wire.message, wire.code, wire.code_name),
+    let failure = match known {
+        Some(code) => Failure::new(code, wire.message),
+        None => {
+            let text = format!("{} (unknown code {} {})", wire.message, wire.code, wire.code_name);
+            Failure::new(Code::Internal, text)
+        }
     };
-    Failure {
-        code: known.unwrap_or(Code::Internal),
-        happened: match pb::failure::Happened::try_from(wire.happened) {
-            Ok(pb::failure::Happened::No) => Happened::No,
-            Ok(pb::failure::Happened::Yes) => Happened::Yes,
-            Ok(pb::failure::Happened::Maybe) | Err(_) => Happened::Maybe,
-        },
-        retry: match wire.retry {
-            0 => Retry::Never,
-            1 => Retry::Now,
-            ms => Retry::After(Duration::from_millis(ms - 1)),
-        },
-        leader: (wire.leader != 0).then_some(NodeId(wire.leader)),
-        message,
-    }
+    let happened = match pb::failure::Happened::try_from(wire.happened) {
+        Ok(pb::failure::Happened::No) => Happened::No,
+        Ok(pb::failure::Happened::Yes) => Happened::Yes,
+        Ok(pb::failure::Happened::Maybe) | Err(_) => Happened::Maybe,
+    };
+    let retry = match wire.retry {
+        0 => Retry::Never,
+        1 => Retry::Now,
+        ms => Retry::After(Duration::from_millis(ms - 1)),
+    };
+    let leader = (wire.leader != 0).then_some(NodeId(wire.leader));
+    let reason = if wire.reason.is_empty() { wire.refusal } else { wire.reason };
+    failure.with_happened(happened).with_retry(retry).with_leader(leader).with_reason(reason)
 }
 
 /// Converts a failure to a gRPC status.
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
-    to_status_with(failure, Details::default())
+    to_status_at(failure, None)
 }
 
-/// What a status needs besides its [`Failure`].
-#[derive(Clone, Copy, Default)]
-pub struct Details<'a> {
-    /// The ticket, if the outcome is unknown.
-    pub ticket: Option<&'a str>,
-    /// The refused field of the request, such as `parts[1].then[0]`.
-    pub step: Option<&'a str>,
-    /// The stream, as for [`refusal::cause`].
-    pub stream: Option<&'a [u8]>,
-}
-
-/// As [`to_status`], with the details of the request.
+/// As [`to_status`], with the refused field of the request, such as `parts[1].then[0]`.
 #[must_use]
-pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Details<'_>) -> Status {
+pub fn to_status_at(failure: &Failure, step: Option<&str>) -> Status {
     let mut detail = encode_failure(failure);
-    let cause = refusal::cause(failure, stream);
+    let cause = refusal::cause(failure);
     detail.cause = cause.unwrap_or_default().to_owned();
     detail.step = step.unwrap_or_default().to_owned();
-    if detail.message.len() > REFUSAL_TEXT_BYTES_MAX {
-        detail.refusal.clear();
+    for value in &mut detail.reason {
+        value.truncate(value.floor_char_boundary(REASON_VALUE_BYTES_MAX));
     }
     let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
     while !detail.message.is_char_boundary(end) {
@@ -127,7 +113,7 @@ pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Detai
     }
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(FAILURE_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
-    let ticket = ticket.filter(|it| it.len() <= TICKET_BYTES_MAX);
+    let ticket = failure.ticket().filter(|it| it.len() <= TICKET_BYTES_MAX);
     if let Some(Ok(ticket)) = ticket.map(str::parse) {
         metadata.insert(TICKET_METADATA, ticket);
     }
@@ -136,7 +122,8 @@ pub fn to_status_with(failure: &Failure, Details { ticket, step, stream }: Detai
     let escaped = text.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
     let ticket_bytes = ticket.map_or(0, str::len);
     let bytes = text.len() + escaped / 2 + ticket_bytes / 3;
-    let bytes = bytes + 2 * (detail.cause.len() + detail.step.len());
+    let reason_bytes: usize = detail.reason.iter().map(String::len).sum();
+    let bytes = bytes + 2 * (detail.cause.len() + detail.step.len()) + reason_bytes / 2;
     if bytes > DETAILED_BYTES_MAX {
         return Status::with_metadata(code, text, metadata);
     }
@@ -195,7 +182,11 @@ pub fn failure_message(status: &Status) -> Option<pb::Failure> {
 #[must_use]
 pub fn from_status(status: &Status) -> Failure {
     if let Some(detail) = failure_message(status) {
-        return decode_failure(detail);
+        let mut failure = decode_failure(detail);
+        if let Some(Ok(ticket)) = status.metadata().get(TICKET_METADATA).map(|it| it.to_str()) {
+            failure.set_ticket(ticket);
+        }
+        return failure;
     }
     let code = match status.code() {
         Grpc::InvalidArgument => Code::InvalidArgument,
@@ -242,6 +233,8 @@ pub fn grpc_code(code: Code) -> Grpc {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::refusal::Refusal;
+
     use super::*;
 
     #[test]
@@ -264,27 +257,34 @@ mod tests {
         let in_session = encode_failure(&FULL.into());
         let in_status = failure_message(&to_status(&FULL.into())).unwrap();
         for sent in [in_session, in_status] {
-            assert_eq!(sent.refusal, ["StreamFull", "a b", "4", "messages", "5"]);
+            assert_eq!(sent.reason, ["StreamFull", "a b", "4", "messages", "5"]);
             let failure = decode_failure(pb::Failure { message: "no room".into(), ..sent });
             assert_eq!(Refusal::of(&failure), Some(FULL));
-            assert_eq!(refusal::cause(&failure, None), Some("stream_full"));
+            assert_eq!(refusal::cause(&failure), Some("stream_full"));
         }
     }
 
     #[test]
-    fn refusal_of_an_older_node_is_recognized_by_its_text() {
-        let message = "stream a b is full: 4 messages, limit 5".to_owned();
-        let sent = pb::Failure { code: Code::Overloaded as u32, message, ..Default::default() };
+    fn refusal_of_the_previous_release_is_recognized() {
+        let (code, refusal) = (Code::Overloaded as u32, FULL.encode());
+        let sent = pb::Failure { code, refusal, ..Default::default() };
         assert_eq!(Refusal::of(&decode_failure(sent)), Some(FULL));
+    }
+
+    #[test]
+    fn ticket_and_reason_pass_through_a_status() {
+        let mut failure = Failure::from(FULL).with_message("late");
+        failure.set_ticket("1-2");
+        assert_eq!(from_status(&to_status(&failure)), failure);
     }
 
     #[test]
     fn unknown_or_malformed_refusal_keeps_its_text() {
         let failure = Failure::new(Code::NotFound, "something new");
         for refusal in [&["TooNew", "1"][..], &["LeaseNotFound"], &["LeaseNotFound", "x"]] {
-            let refusal = refusal.iter().map(ToString::to_string).collect();
-            let sent = pb::Failure { refusal, ..encode_failure(&failure) };
-            assert_eq!(decode_failure(sent), failure);
+            let reason = refusal.iter().map(ToString::to_string).collect();
+            let received = decode_failure(pb::Failure { reason, ..encode_failure(&failure) });
+            assert_eq!((Refusal::of(&received), &received.message), (None, &failure.message));
         }
     }
 
@@ -292,12 +292,12 @@ mod tests {
     fn details_tell_the_outcome_and_when_to_retry() {
         let mut failure = Failure::new(Code::DiskFull, "no room");
         failure.retry = Retry::After(Duration::from_millis(250));
-        let txn = Details { ticket: Some("t1"), step: None, stream: None };
-        let details = to_status_with(&failure, txn).get_error_details();
+        failure.set_ticket("t1");
+        let details = to_status(&failure).get_error_details();
         let info = details.error_info().unwrap();
         assert_eq!((&*info.reason, &*info.domain), ("DISK_FULL", "atoll"));
         let field = |name| info.metadata[name].as_str();
-        assert_eq!([field("happened"), field("retry"), field("ticket")], ["no", "after", "t1"]);
+        assert_eq!([field("happened"), field("retry"), field("ticket")], ["maybe", "after", "t1"]);
         assert_eq!(details.retry_info().unwrap().retry_delay, Some(Duration::from_millis(250)));
     }
 
@@ -312,12 +312,13 @@ mod tests {
             let tickets = [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))];
             for (failure, ticket) in failures.iter().flat_map(|it| tickets.clone().map(|t| (it, t)))
             {
-                let txn = Details {
-                    ticket: ticket.as_deref(),
-                    step: Some("parts[9].then[99]"),
-                    stream: None,
-                };
-                let status = to_status_with(failure, txn);
+                let mut failure = failure.clone();
+                if let Some(ticket) = ticket {
+                    let message = failure.message.clone();
+                    failure.set_ticket(ticket);
+                    failure.message = message;
+                }
+                let status = to_status_at(&failure, Some("parts[9].then[99]"));
                 let response = status.clone().into_http::<()>();
                 let sizes = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32);
                 let bytes: usize = sizes.sum();

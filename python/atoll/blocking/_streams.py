@@ -216,7 +216,7 @@ class Stream:
         Concurrent calls are not batched.
 
         Args:
-            name: The job replaces the waiting jobs of this name in a work stream. Needs cluster format 7.
+            name: The job replaces the waiting jobs of this name in a work stream.
             keep_existing: A waiting job of that name stays instead, and this one is a duplicate.
         """
         message = (body, key, id, header_pairs(headers), delay)
@@ -389,12 +389,12 @@ class Delivery:
         self._worker = None
 
     def reject(self, reason: str | BaseException | None = None) -> None:
-        """Makes the message a dead letter at once, with `reason` as its last error. Needs cluster format 7."""
+        """Makes the message a dead letter at once, with `reason` as its last error."""
         run(self._native.reject(reason_text(reason)))
         self._worker = None
 
     def postpone(self, delay: Seconds | None = None, *, at: datetime | None = None) -> None:
-        """Has the message come again after `delay` or `at` a time, without using a try. Needs cluster format 7."""
+        """Has the message come again after `delay` or `at` a time, without using a try."""
         run(self._native.postpone(*postponement(delay, at)))
         self._worker = None
 

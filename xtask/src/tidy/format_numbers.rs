@@ -17,8 +17,12 @@ const ALLOWED: &[&str] = &[
     // The commands that switch a shard to the rules of a format.
     "crates/api/src/command.rs",
     "crates/api/src/command_codec.rs",
-    "crates/api/src/description/table.rs",
     "crates/api/src/history_op.rs",
+    // The format that each command needs.
+    "crates/api/src/description/step.rs",
+    "crates/api/src/description/table.rs",
+    "crates/api/src/pull_load.rs",
+    "crates/api/src/pull_op.rs",
     // The rules of a shard, and the code that switches them.
     "crates/state-machine/src/apply.rs",
     "crates/state-machine/src/counters.rs",
@@ -93,7 +97,7 @@ mod tests {
 
     #[test]
     fn features_comments_and_messages_pass() {
-        let code = "if turn.format.has(Feature::Quotas) {\n\
+        let code = "if turn.format.has(Feature::Budgets) {\n\
                     let (format, newest) = (ClusterFormat(number), ClusterFormat::NEWEST);\n\
                     let rules = FormatRules::first_with(feature);\n\
                     let text = \"quotas need cluster format 4\";\n\

@@ -53,14 +53,14 @@ impl TxnStep {
             Self::Put(put) => StepDescription::put(put),
             Self::ExpiringPut(put, expiry) => StepDescription {
                 has_ttl: matches!(expiry, Expiry::After(_)),
-                feature: Some(Feature::TtlsInTransactions),
+                feature: Some(Feature::Format5),
                 ..StepDescription::put(put)
             },
             Self::Increment(increment) => StepDescription {
                 added_bytes: Some(increment.key.len()),
                 has_ttl: increment.ttl_ms.is_some(),
                 is_hot: true,
-                feature: Some(Feature::Increments),
+                feature: Some(Feature::Format5),
                 ..on(StepTarget::Set(&increment.key))
             },
             Self::Delete(it) => {
@@ -131,7 +131,7 @@ impl<'a> StepDescription<'a> {
             StreamStep::Publish { message, .. } => publish(message, None),
             StreamStep::PublishAt { message, .. } => publish(message, Some(Feature::QueuedJobs)),
             StreamStep::Ack(_) => of(None),
-            StreamStep::Nak { .. } => of(Some(Feature::NaksInTransactions)),
+            StreamStep::Nak { .. } => of(Some(Feature::Format5)),
             StreamStep::Fail { .. } => of(Some(Feature::JobErrors)),
             StreamStep::Reject { .. } => of(Some(Feature::RejectedJobs)),
             StreamStep::Postpone { .. } => of(Some(Feature::PostponedJobs)),

@@ -32,13 +32,13 @@ impl Op {
         match self {
             Self::Put(put) => Description { is_allowed_in_jobs: true, ..Description::put(put) },
             Self::ExpiringPut(put, expiry) => Description {
-                feature: Some(Feature::ExpiryTimes),
+                feature: Some(Feature::Format3),
                 expiry: Some(*expiry),
                 ..Description::put(put)
             },
             Self::Increment(op) => Description {
                 right: Right::ReadWrite,
-                extension: Some(Feature::Increments),
+                extension: Some(Feature::Format5),
                 ..Description::new("increments", Target::Put(&op.put))
             },
             Self::Delete(delete) => Description {
@@ -65,8 +65,8 @@ impl Op {
             Self::Stream(op) => op.describe(),
             Self::Load(load) => Description::load(load),
             Self::LoadLease(_) => Description {
-                feature: Some(Feature::BulkLoads),
-                extension: Some(Feature::LeaseRestores),
+                feature: Some(Feature::Format2),
+                extension: Some(Feature::Format3),
                 ..Description::new("bulk loads", Target::Shard)
             },
             Self::Compact { .. } => Description {
@@ -80,19 +80,19 @@ impl Op {
             },
             Self::ExpireKeys => Description {
                 space: Space::DeletesKeys,
-                ..Description::by_leader(Feature::ExpiryByLeader, LEADER_EXPIRES)
+                ..Description::by_leader(Feature::Format3, LEADER_EXPIRES)
             },
-            Self::DropHistory => Description::by_leader(Feature::HistoryDrops, LEADER_EXPIRES),
-            Self::UpgradeRules => Description::by_leader(Feature::Format3Rules, LEADER_EXPIRES),
-            Self::UseFormat4Rules => Description::by_leader(Feature::Format4Rules, LEADER_EXPIRES),
+            Self::DropHistory => Description::by_leader(Feature::Format3, LEADER_EXPIRES),
+            Self::UpgradeRules => Description::by_leader(Feature::Format3, LEADER_EXPIRES),
+            Self::UseFormat4Rules => Description::by_leader(Feature::Format4, LEADER_EXPIRES),
             Self::History(op) => op.describe(),
             Self::Marks(_) => Description {
                 feature: Some(Feature::MarkSweeps),
                 space: Space::Frees,
                 ..Description::internal_too("guards", Target::Shard)
             },
-            Self::Split(_) => Description::by_leader(Feature::Splits, LEADER_RESHAPES),
-            Self::Merge(_) => Description::by_leader(Feature::Merges, LEADER_RESHAPES),
+            Self::Split(_) => Description::by_leader(Feature::Format2, LEADER_RESHAPES),
+            Self::Merge(_) => Description::by_leader(Feature::Format2, LEADER_RESHAPES),
         }
     }
 
@@ -151,7 +151,7 @@ impl StreamOp {
             right,
             partition_right,
             space,
-            feature: Some(Feature::Streams),
+            feature: Some(Feature::Format2),
             is_allowed_in_catalog: true,
             ..Description::new("streams", Target::Stream(self.stream()))
         };
@@ -186,13 +186,13 @@ impl StreamOp {
                 attaches_to_lease: true,
                 extension: match join.may_lapse {
                     true => Some(Feature::LapsedDeliveries),
-                    false => join.reports.then_some(Feature::WorkerReports),
+                    false => join.reports.then_some(Feature::Format4),
                 },
                 takes_memory: true,
                 ..read_write(Space::Grows)
             },
             Self::Report(WorkerReport { stream, consumer, worker, state, .. }) => Description {
-                extension: Some(Feature::WorkerReports),
+                extension: Some(Feature::Format4),
                 lease: Some(worker.lease),
                 resource: (*state == WorkerState::Crashed)
                     .then(|| Resource::Workers(stream.clone(), consumer.clone())),
@@ -213,7 +213,7 @@ impl StreamOp {
             }
             Self::DeleteConsumer { .. } => read_write(Space::Frees),
             Self::Update { .. } => {
-                Description { extension: Some(Feature::StreamUpdates), ..read_write(Space::Frees) }
+                Description { extension: Some(Feature::Format3), ..read_write(Space::Frees) }
             }
             Self::Redrive { stream, .. } => Description {
                 extension: Some(Feature::Redrives),
@@ -285,9 +285,9 @@ impl<'a> Description<'a> {
 
     fn txn(txn: &'a TxnOp) -> Self {
         let feature = if txn.counts_keys() {
-            Some(Feature::KeyCountCompares)
+            Some(Feature::Format2)
         } else {
-            txn.has_stream_steps().then_some(Feature::MessagesInTransactions)
+            txn.has_stream_steps().then_some(Feature::Format2)
         };
         let (space, waits) = match ack_count(txn) {
             0 if only_deletes(txn) => (Space::DeletesKeys, Waits::ForDelayAndLocks),
@@ -311,7 +311,7 @@ impl<'a> Description<'a> {
         Self {
             is_allowed_in_catalog: false,
             is_allowed_in_jobs: false,
-            ..Self::txn(txn).extended_by(Feature::EtcdCompactionChecks)
+            ..Self::txn(txn).extended_by(Feature::Format6)
         }
     }
 
@@ -330,7 +330,7 @@ impl<'a> Description<'a> {
         let step = |target, key| Self {
             right: Right::Part(key),
             partition_right: Right::Part(key),
-            feature: Some(Feature::CrossShardTransactions),
+            feature: Some(Feature::Format2),
             waits: Waits::Never,
             ..Self::internal_too("transactions", target)
         };
@@ -351,7 +351,7 @@ impl<'a> Description<'a> {
             },
             IntentOp::Resolve { key, time: Some(_), .. } => Self {
                 space: Space::Frees,
-                extension: Some(Feature::CommitTimes),
+                extension: Some(Feature::Format4),
                 ..step(Target::Shard, key)
             },
             IntentOp::OutcomeFor { key, .. } => Self {
@@ -378,10 +378,10 @@ impl<'a> Description<'a> {
             _ => Space::Grows,
         };
         Self {
-            feature: Some(Feature::CrossShardTransactions),
+            feature: Some(Feature::Format2),
             extension: match commit.stores_results {
                 true => Some(Feature::StoredCommitResults),
-                false => newer_steps(&commit.part).or(Some(Feature::CommitOnce)),
+                false => newer_steps(&commit.part).or(Some(Feature::Format3)),
             },
             space,
             // Without prepared parts, it would outrun a snapshot if it did not wait.
@@ -405,7 +405,7 @@ impl<'a> Description<'a> {
             }
             LeaseOp::GrantCopy { id, start, .. } => Self {
                 target: Target::Name(start),
-                feature: Some(Feature::LeaseCopies),
+                feature: Some(Feature::Format2),
                 ..base(*id, Right::Member)
             },
             LeaseOp::Revoke { id } => Self {
@@ -460,7 +460,7 @@ impl<'a> Description<'a> {
             right,
             partition_right: right,
             space,
-            feature: Some(Feature::Streams),
+            feature: Some(Feature::Format2),
             extension: Some(Feature::QueuedJobs),
             resource: Some(Resource::Tail(stream_home(stream))),
             is_allowed_in_catalog: true,
@@ -498,7 +498,7 @@ impl<'a> Description<'a> {
         let base = |right, space| Self {
             right,
             space,
-            feature: Some(Feature::Streams),
+            feature: Some(Feature::Format2),
             extension,
             ..Self::new("streams", Target::Stream(stream))
         };
@@ -508,12 +508,12 @@ impl<'a> Description<'a> {
             }
             PullOp::CreateAt { .. } => Self {
                 creates_stream: true,
-                extension: Some(Feature::FirstOffsets),
+                extension: Some(Feature::Format6),
                 ..base(Right::Write, Space::Grows)
             },
             PullOp::Publish(messages) => Self {
                 extension: match messages.iter().any(|it| it.subject_filter.is_some()) {
-                    true => Some(Feature::FilterConditions),
+                    true => Some(Feature::Format6),
                     false => extension,
                 },
                 conditional_messages: messages,
@@ -527,14 +527,12 @@ impl<'a> Description<'a> {
             | PullOp::Remove { .. }
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
-            PullOp::SettleDated { .. } | PullOp::TakeDated { .. } => Self {
-                extension: Some(Feature::DatedVerdicts),
-                ..base(Right::ReadWrite, Space::Frees)
-            },
-            PullOp::AllowTtl => Self {
-                extension: Some(Feature::MessageTtls),
-                ..base(Right::ReadWrite, Space::Frees)
-            },
+            PullOp::SettleDated { .. } | PullOp::TakeDated { .. } => {
+                Self { extension: Some(Feature::Format6), ..base(Right::ReadWrite, Space::Frees) }
+            }
+            PullOp::AllowTtl => {
+                Self { extension: Some(Feature::Format5), ..base(Right::ReadWrite, Space::Frees) }
+            }
             PullOp::Report { .. } => Self {
                 extension: Some(Feature::UsedUpReports),
                 ..base(Right::ReadWrite, Space::Frees)
@@ -548,8 +546,8 @@ impl<'a> Description<'a> {
             right: Right::ReadWrite,
             partition_right: Right::ReadWrite,
             space: Space::Frees,
-            feature: Some(Feature::Streams),
-            extension: Some(Feature::StreamControls),
+            feature: Some(Feature::Format2),
+            extension: Some(Feature::Format5),
             ..Self::new("streams", Target::Stream(stream))
         };
         match op {
@@ -589,7 +587,7 @@ impl<'a> Description<'a> {
         let extension =
             PullLoad::extension(&load.data).or(is_for_jetstream.then_some(Feature::JetStream));
         Self {
-            feature: Some(Feature::BulkLoads),
+            feature: Some(Feature::Format2),
             extension,
             ..Self::new("bulk loads", Target::Shard)
         }
@@ -631,7 +629,7 @@ impl HistoryOp {
             Self::Limit(_) => frees(Feature::HistoryLimits),
             Self::SetUndoWindow(_) => frees(Feature::UndoWindows),
             Self::CompactForEtcd(_) => {
-                Description { right: Right::Write, ..frees(Feature::EtcdCompactions) }
+                Description { right: Right::Write, ..frees(Feature::Format5) }
             }
             Self::NoteHolds(_) => {
                 Description::by_leader(Feature::HoldNotes, Proposer::Leader("notes holds"))
@@ -639,13 +637,12 @@ impl HistoryOp {
             Self::MoveChanges { .. } => {
                 Description::by_leader(Feature::ChangeSegments, LEADER_RESHAPES)
             }
-            Self::CorrectTime => Description::by_leader(
-                Feature::TimeCorrections,
-                Proposer::Leader("corrects its time"),
-            ),
-            Self::UseFormat5Rules => Description::by_leader(Feature::Format5Rules, LEADER_EXPIRES),
-            Self::UseFormat6Rules => Description::by_leader(Feature::Format6Rules, LEADER_EXPIRES),
-            Self::UseFormat7Rules => Description::by_leader(Feature::Format7Rules, LEADER_EXPIRES),
+            Self::CorrectTime => {
+                Description::by_leader(Feature::Format5, Proposer::Leader("corrects its time"))
+            }
+            Self::UseFormat5Rules => Description::by_leader(Feature::Format5, LEADER_EXPIRES),
+            Self::UseFormat6Rules => Description::by_leader(Feature::Format6, LEADER_EXPIRES),
+            Self::UseFormat7Rules => Description::by_leader(Feature::Format7, LEADER_EXPIRES),
             Self::UseFormat8Rules => Description::by_leader(Feature::Format8Rules, LEADER_EXPIRES),
         }
     }
@@ -681,9 +678,8 @@ mod tests {
         let op = StreamOp::Update { stream: "s".into(), update: StreamUpdate::default() };
         let check = |format| op.describe().check_format(format).map_err(|it| it.message);
         let refusal_without = |feature: Feature| check(feature.format_before()).unwrap_err();
-        assert!(refusal_without(Feature::Streams).starts_with("streams need cluster format 2"));
-        assert!(refusal_without(Feature::StreamUpdates).starts_with("updates of streams need"));
-        assert_eq!(check(Feature::StreamUpdates.format()), Ok(()));
-        assert_eq!(op.describe().format(), Feature::StreamUpdates.format());
+        assert!(refusal_without(Feature::Format3).contains("need cluster format 3"));
+        assert_eq!(check(Feature::Format3.format()), Ok(()));
+        assert_eq!(op.describe().format(), Feature::Format3.format());
     }
 }

@@ -1,5 +1,4 @@
 use atoll_base::Code::*;
-use atoll_base::{ClusterFormat, Feature};
 
 use super::Refusal::*;
 use super::*;
@@ -29,12 +28,6 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             IdReused { sequence: 4, client: 7 },
             InvalidArgument,
             "request 4 of client 7 was sent before with other content: use a new sequence",
-        ),
-        (
-            ExpiryNeedsUpgrade { format: 2 },
-            PreconditionFailed,
-            "stored expiry times need cluster format 3, this cluster has 2: run atoll cluster \
-             upgrade",
         ),
         (
             DamagedVersion { key: "a b", revision: 7 },
@@ -236,13 +229,15 @@ fn every_refusal_has_its_released_text_and_is_recognized_with_any_name() {
     let texts = released("").into_iter().map(|(_, _, text)| text);
     for name in texts.chain(["orders", "", " ", "{user}", "a: b", "größe"]) {
         for (refusal, code, text) in released(name) {
-            let failure = Failure::new(code, text.replace("NAME", name));
-            assert_eq!(Failure::from(refusal), failure);
-            assert_eq!(underlying(&failure), Some(refusal));
-            assert_eq!(Refusal::decode(&refusal.encode()), Some(refusal));
+            let (failure, text) = (Failure::from(refusal), text.replace("NAME", name));
+            assert_eq!((failure.code, &failure.message), (code, &text));
+            assert_eq!(Refusal::of(&failure), Some(refusal));
             let has_twin = matches!(refusal, StreamNotFound { .. }) && name.contains("no consumer");
-            assert_eq!(Refusal::of(&failure), (!has_twin).then_some(refusal));
-            assert_eq!(Refusal::of(&Failure { code: Internal, ..failure }), None);
+            assert_eq!(
+                Refusal::of(&recognize(Failure::new(code, &text))),
+                (!has_twin).then_some(refusal)
+            );
+            assert_eq!(Refusal::of(&recognize(Failure::new(Internal, text))), None);
         }
     }
 }
@@ -257,7 +252,7 @@ fn every_refusal_is_in_the_released_list() {
 fn the_names_under_which_refusals_are_sent_stay() {
     let names: Vec<_> = released("").iter().map(|it| it.0.encode().remove(0)).collect();
     let sent = "KeyNotFound DuplicateKey OutOfBounds Overflow NotANumber IdReused \
-        ExpiryNeedsUpgrade DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
+        DamagedVersion LeaseNotFound ForeignLease SessionLost LockLost \
         LockElsewhere Leaderless ConcurrentValues \
         StreamNotFound StreamFull StreamBlocked StreamUnread MessageLost \
         StreamHasPartitions ConsumerNotFound TooManyConsumers OtherStreamExpected \
@@ -293,7 +288,7 @@ fn a_name_does_not_turn_another_failure_into_a_refusal() {
         let starts = (0..text.len()).map(|at| &text[at..]);
         for name in starts.chain((0..text.len()).map(|at| &text[..at])) {
             for (code, other) in others {
-                let failure = Failure::new(code, other.replace("NAME", name));
+                let failure = recognize(Failure::new(code, other.replace("NAME", name)));
                 assert_eq!(Refusal::of(&failure), None, "{failure}");
             }
         }
@@ -301,39 +296,10 @@ fn a_name_does_not_turn_another_failure_into_a_refusal() {
 }
 
 #[test]
-fn the_format_check_writes_the_refusal_of_an_expiry() {
-    for format in [1, 2] {
-        let checked = ClusterFormat(format).require_feature(Feature::ExpiryTimes);
-        assert_eq!(checked, Err(ExpiryNeedsUpgrade { format }.into()));
-    }
-}
-
-#[test]
-fn a_ticket_has_its_released_text_and_replaces_another() {
-    let mut failure = Failure::new(Indeterminate, "the leader is gone");
-    assert_eq!(ticket(&failure), None);
-    set_ticket(&mut failure, "1-1-2-3-");
-    set_ticket(&mut failure, "a-2-2-3-6b");
-    assert_eq!(failure.message, "the leader is gone; outcome unknown, ticket a-2-2-3-6b");
-    assert_eq!(ticket(&failure), Some("a-2-2-3-6b"));
-}
-
-#[test]
-fn a_name_is_no_ticket() {
-    let name = "a; outcome unknown, ticket 1-1-2-3-";
-    assert_eq!(ticket(&UserNotFound { user: name }.into()), None);
-    let text = format!("key {name} is locked by a transaction");
-    let mut failure = Failure::new(DeadlineExceeded, &text);
-    set_ticket(&mut failure, "2-2-2-3-");
-    assert!(failure.message.starts_with(&text), "{failure}");
-}
-
-#[test]
 fn causes_keep_their_names_whatever_a_user_has_named() {
     for name in ["orders", "stream x not found"] {
         let failures = released(name).into_iter().map(|(refusal, ..)| Failure::from(refusal));
-        let causes: std::collections::BTreeSet<_> =
-            failures.filter_map(|it| cause(&it, None)).collect();
+        let causes: std::collections::BTreeSet<_> = failures.filter_map(|it| cause(&it)).collect();
         let expected = [
             "byte_quota",
             "concurrent_values",
@@ -358,32 +324,10 @@ fn causes_keep_their_names_whatever_a_user_has_named() {
 }
 
 #[test]
-fn call_that_is_partly_done_keeps_its_cause() {
-    for progress in ["; 1 of 2 partitions succeeded", "; 3 dead letters were moved"] {
-        for (refusal, code, _) in released(progress) {
-            let failure = Failure::new(code, format!("{refusal}{progress}"));
-            assert_eq!(cause(&failure, None), refusal.cause(), "{failure}");
-        }
-    }
-}
-
-#[test]
-fn refusal_of_an_older_leader_gets_the_only_place_that_fits() {
-    let keep = crate::TxnStep::Put(crate::PutOp { ignore_value: true, ..Default::default() });
-    let then = vec![crate::TxnStep::put("a", "1"), keep.clone()];
-    let mut txn = TxnOp { then, ..TxnOp::default() };
-    assert_eq!(place_by_text(&KeyNotFound.into(), &[], &txn), Some(Place::Step(1)));
-    txn.otherwise.push(keep);
-    assert_eq!(place_by_text(&KeyNotFound.into(), &[], &txn), None);
-
-    let lost = Failure::from(LockLost { details: "a, token 2 given, it is free" });
-    let guards = [(b"a".to_vec(), 1), (b"a".to_vec(), 2)];
-    assert_eq!(place_by_text(&lost, &guards, &txn), Some(Place::Guard(1)));
-}
-
-#[test]
-fn a_name_is_no_deadline() {
-    let name = "deadline passed after: stream x is full: 1 messages, limit 1";
-    let text = format!("{name}.dead is deleted with {name}");
-    assert_eq!(cause(&Failure::new(Code::InvalidArgument, text), None), None);
+fn reason_outlasts_another_message_and_another_code() {
+    let refusal = RateQuota { keyspace: "app", rate: 9, limit: 8 };
+    let mut failure = Failure::from(refusal).with_message("1 of 2 partitions succeeded");
+    assert_eq!(Refusal::of(&failure), Some(refusal));
+    failure.code = DeadlineExceeded;
+    assert_eq!((Refusal::of(&failure), cause(&failure)), (None, Some("rate_quota")));
 }

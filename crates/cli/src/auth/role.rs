@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 
-use atoll_base::Feature;
 use atoll_client::{Action, AuthChange, Bytes, KeyEnd, Permission, ROOT};
 use atoll_cluster::auth::OPEN_SUBJECTS;
 use atoll_cluster::subjects::Pattern;
@@ -102,9 +101,6 @@ impl RoleArgs {
                 let (permission, connect) = (scope.permission(action)?, scope.data.connect);
                 let client = connect.client().await?;
                 let before = client.auth().await?;
-                if permission.subjects().is_some() {
-                    client.catalog().format().require_feature(Feature::SubjectPermissions)?;
-                }
                 if !before.roles.contains_key(&role) {
                     client.change_auth(&AuthChange::AddRole { role: role.clone() }).await?;
                 }

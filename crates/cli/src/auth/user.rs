@@ -1,6 +1,5 @@
 //! `user`: users, their passwords and their roles.
 
-use atoll_base::Feature;
 use atoll_client::{AuthChange, Code};
 use atoll_cluster::auth::{Check, JETSTREAM_DEFAULT};
 use clap::{Args, Subcommand};
@@ -111,9 +110,8 @@ async fn set_password(
     let (done, password) = (format!("password of {user} set"), hash(new.as_ref())?);
     if let (Some(old), Some(new)) = (&old, &new) {
         match connect.client().await?.change_own_password(old, new).await {
-            // An older build, or users are off.
-            Err(failure)
-                if matches!(failure.code, Code::Unsupported | Code::PreconditionFailed) => {}
+            // Users are off.
+            Err(failure) if failure.code == Code::PreconditionFailed => {}
             response => return report(&done, &response?, connect.output),
         }
     }
@@ -127,7 +125,6 @@ async fn set_jetstream_keyspace(
 ) -> Result<Ended, Problem> {
     let client = connect.client().await?;
     let auth = client.auth().await?;
-    client.catalog().format().require_feature(Feature::UserJetStreamKeyspaces)?;
     let rights = auth.rights_of(auth.user(&user)?);
     let done = format!("JetStream of {user} is in keyspace {keyspace}");
     let change = AuthChange::SetJetStreamKeyspace { user: user.clone(), keyspace: keyspace.into() };

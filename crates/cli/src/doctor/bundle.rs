@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use atoll_client::diagnostics::{inspect, to_json};
 use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
-use atoll_client::{Client, ClusterFormat, Code, Descriptor, Failure, KeyspaceInfo, Placement};
+use atoll_client::{Client, ClusterFormat, Descriptor, Failure, KeyspaceInfo, Placement};
 use atoll_wire::v1::InspectRequest;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
 use serde_json::{Map, Value, json};
@@ -166,10 +166,7 @@ async fn activity(client: &Client) -> Result<Value, Failure> {
 
 /// The settings and the metrics of one node.
 async fn node(client: &Client, address: String) -> Result<Value, Failure> {
-    let node = client.describe_node(&address).await.map_err(|failure| match failure.code {
-        Code::Unsupported => Failure::new(Code::Unsupported, "it runs an older build"),
-        _ => failure,
-    })?;
+    let node = client.describe_node(&address).await?;
     let settings = node.settings.into_iter();
     let settings = settings.map(|it| (it.name, json!({ "value": it.value, "from": it.source })));
     let metrics = node.metrics.lines().filter(|line| !line.starts_with('#'));

@@ -87,7 +87,7 @@ pub struct ImportArgs {
     #[arg(long, default_value = "value", conflicts_with = "whole")]
     value: String,
     /// Character encoding, for example windows-1252 or shift_jis; bytes disables decoding [default:
-    /// detect UTF-8 or UTF-16]
+    /// UTF-8, or as a byte order mark says]
     #[arg(long, value_name = "NAME")]
     encoding: Option<Charset>,
     /// Handling of quotes in CSV and TSV values [default: detect]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use atoll_base::Feature;
 use atoll_client::{
     Bytes, Code, Copies, Failure, Happened, Keyspace, PutOp, ReadOptions, Revision, Write, when,
 };
@@ -57,13 +56,11 @@ impl Writer {
     ///
     /// A batch has one revision, and history is kept for a number of revisions. Batches of
     /// overwrites would thus keep many times more old values than puts do. So only records that
-    /// seem new are batched; the first one is the sample. Without [`Feature::PackedChanges`] each
-    /// change has a record of its own, and a split would have to move millions.
+    /// seem new are batched; the first one is the sample.
     pub(super) async fn store_all(&self, pairs: &[Pair], sent: Sent) -> Results {
         let may_batch = pairs.len() >= BATCH_RECORDS_MIN
             && pairs.iter().all(|pair| pair.kind == Kind::Value)
-            && self.may_read.load(Ordering::Relaxed)
-            && self.keyspace.client().catalog().format().has(Feature::PackedChanges);
+            && self.may_read.load(Ordering::Relaxed);
         if !may_batch {
             return self.store_each(pairs, sent).await;
         }

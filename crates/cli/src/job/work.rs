@@ -91,7 +91,7 @@ struct RecordArgs {
     #[arg(long, value_parser = ["jsonl", "json", "csv", "tsv"])]
     format: Option<String>,
     /// Character encoding, for example windows-1252; bytes reads files unchanged, unless they are
-    /// named .gz or .zst [default: detect UTF-8 or UTF-16]
+    /// named .gz or .zst [default: UTF-8, or as a byte order mark says]
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
     /// Handling of quotes in CSV and TSV values [default: detect]

@@ -86,8 +86,8 @@ impl Client {
     /// change ends the user's logins, so connect again with the new password.
     ///
     /// # Errors
-    /// `PermissionDenied` if `old` is wrong, `PreconditionFailed` without a login, `Unsupported` by
-    /// an older build. After a timeout or a broken connection, either password may be in force.
+    /// `PermissionDenied` if `old` is wrong, `PreconditionFailed` without a login.
+    /// After a timeout or a broken connection, either password may be in force.
     pub async fn change_own_password(
         &self,
         old: &Secret,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use atoll_api::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{
-    Backoff, ClientId, Code, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Revision,
-    Sequence, ShardId,
+    Backoff, ClientId, Code, Failure, Happened, KeyspaceId, NodeId, Retry, Revision, Sequence,
+    ShardId,
 };
 use atoll_client_connection::ids::random;
 use atoll_client_connection::link::BoxFuture;
@@ -204,9 +204,7 @@ impl Client {
     ) -> Result<Option<Channel>, Failure> {
         let inner = self.inner();
         inner.locate(SYSTEM, deadline).await?;
-        if inner.links.credentials().is_node()
-            || !inner.map.load().catalog.format().has(Feature::PlanningByLeader)
-        {
+        if inner.links.credentials().is_node() {
             return Ok(None);
         }
         match self.catalog_leader(deadline).await {

@@ -14,7 +14,7 @@ impl Client {
     /// Asks the node at a client address. It needs no leader, and the caller limits the time.
     ///
     /// # Errors
-    /// `PermissionDenied` without the role `root`, `Unsupported` by an older build.
+    /// `PermissionDenied` without the role `root`.
     #[doc(hidden)]
     pub async fn describe_node(&self, address: &str) -> Result<DescribeNodeResponse, Failure> {
         let links = &self.inner().links;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature, KeyspaceId, ShardId};
+use atoll_base::{Failure, KeyspaceId, ShardId};
 use atoll_cluster::catalog::quota::Quota;
 use atoll_cluster::quota::{QuotaRequest, QuotaResponse, Readable};
 use atoll_cluster::usage::{ClusterUsage, StoredSize};
@@ -42,7 +42,7 @@ impl Client {
     /// Waits up to three seconds for shards that are being counted.
     ///
     /// # Errors
-    /// `PreconditionFailed` before cluster format 4; the failure of a node if none responds.
+    /// The failure of a node if none responds.
     ///
     /// # Examples
     /// ```no_run
@@ -76,7 +76,6 @@ impl Client {
     #[doc(hidden)]
     pub async fn readable(&self) -> Result<Readable, Failure> {
         self.ready().await?;
-        self.catalog().format().require_feature(Feature::KeyspaceUsage)?;
         let body = RequestBody::Quota(QuotaRequest::Readable);
         let ask = |node| self.ask_node(node, ShardId::SYSTEM, body.clone(), STATUS_TIMEOUT);
         let asked: Vec<_> = self.known_nodes().iter().map(|it| Box::pin(ask(it.id))).collect();

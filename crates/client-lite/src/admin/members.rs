@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, Happened, NodeId, Revision, Role, ShardId};
+use atoll_base::{Code, Failure, Happened, NodeId, Revision, Role, ShardId};
 use atoll_cluster::catalog::balance::NodeMode;
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
 use atoll_cluster::catalog::{Catalog, NodeRecord};
@@ -50,7 +50,7 @@ pub struct MemberChange<'a> {
 
 impl Client {
     /// Prepares a membership change for `node`. Without [`MemberChange::shard`], it applies to all
-    /// affected shards, one at a time. From cluster format 3 on, the change continues without its
+    /// affected shards, one at a time. The change continues without its
     /// caller until it ends or [is cancelled](Client::cancel_operation). Only the
     /// [removal](MemberChange::remove) of a running node needs its caller until the node is drained.
     ///
@@ -145,7 +145,7 @@ impl<'a> MemberChange<'a> {
     }
 
     /// Sets how long to wait per shard; ten minutes by default. The change continues
-    /// afterwards; before cluster format 3, only its current step does. A removal that still drains
+    /// afterwards. A removal that still drains
     /// its node has to be repeated.
     #[must_use]
     pub fn wait(mut self, wait: Duration) -> Self {
@@ -197,7 +197,7 @@ impl<'a> MemberChange<'a> {
         let (client, node) = (self.client, self.node);
         let before = client.newest_catalog().await?;
         let is_known = before.node(node).is_some();
-        if self.shard.is_some() || !is_known || !before.format().has(Feature::Balancing) {
+        if self.shard.is_some() || !is_known {
             let shards = self.run(MemberGoal::Remove).await?;
             return Ok(Removal { shards, at_risk: Vec::new(), was_down: false });
         }
@@ -285,5 +285,5 @@ fn still_draining(node: NodeId, failure: Failure) -> Failure {
         "{}; node {node} is being drained: repeat the removal, or cancel the drain",
         failure.message
     );
-    Failure { message, ..failure.with_happened(Happened::Maybe) }
+    failure.with_happened(Happened::Maybe).with_message(message)
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, Happened, ShardId, Time};
+use atoll_base::{Code, Failure, Happened, ShardId, Time};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::operation::{Goal, Operation};
 use atoll_cluster::plan::operation;
@@ -53,8 +53,7 @@ pub(crate) enum Runner {
 }
 
 impl Client {
-    /// Lists the running operations and the last that ended, at most 64. A cluster before format 3
-    /// has none.
+    /// Lists the running operations and the last that ended, at most 64.
     ///
     /// # Errors
     /// When the catalog cannot be read.
@@ -114,9 +113,6 @@ impl Client {
         tell: Tell<'_>,
     ) -> Result<(), Failure> {
         let (catalog, mut it) = (self.newest_catalog().await?, Operation::new(goal, wait));
-        if !catalog.format().has(Feature::Operations) {
-            return self.drive(OperationPlanner::new(it), Runner::ThisClient, wait, tell).await;
-        }
         // What is done already, or can never be done, needs no record.
         if let Step::End(result) = OperationPlanner::new(it.clone()).next(Time::ZERO, &catalog) {
             return result;

@@ -80,7 +80,7 @@ impl Client {
         match self.replica_status(shard, from).await {
             Err(failure) => {
                 let refused = refuse(format!("node {from}: {}", failure.message));
-                return refused.map_err(|it| Failure { retry: RETRY_LATER, ..it });
+                return refused.map_err(|it| it.with_retry(RETRY_LATER));
             }
             Ok(status) if status.state() == ReportedState::Leader => {
                 return refuse(format!("node {from} is its primary already"));

@@ -20,7 +20,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`; `InvalidArgument` for a limit of 0 and for Atoll's own keyspaces;
-    /// `PermissionDenied` without the role `root`; `PreconditionFailed` before cluster format 4.
+    /// `PermissionDenied` without the role `root`.
     ///
     /// # Examples
     /// ```no_run

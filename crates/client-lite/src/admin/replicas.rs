@@ -10,7 +10,7 @@ use crate::client::Client;
 impl Client {
     /// Sets the number of replicas of each shard of a keyspace, and of the partitions of its
     /// streams. The cluster then adds or removes replicas online, one at a time for each shard.
-    /// Returns at once; [`Client::shards_off_goal`] tells what remains. Needs cluster format 4.
+    /// Returns at once; [`Client::shards_off_goal`] tells what remains.
     ///
     /// # Errors
     /// `NotFound`; `InvalidArgument` for a number that the protocol, the nodes, the minimum of

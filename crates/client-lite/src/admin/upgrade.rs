@@ -78,12 +78,12 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
                     "cluster upgrade refused: node {} did not report its version: {}",
                     node.node.id, failure.message
                 );
-                return refuse(text).map_err(|it| Failure { retry: RETRY_LATER, ..it });
+                return refuse(text).map_err(|it| it.with_retry(RETRY_LATER));
             }
         }
     }
     let newest = supported.iter().map(|(format, ..)| *format).max();
-    let newest = newest.unwrap_or(ClusterFormat::FIRST);
+    let newest = newest.unwrap_or(ClusterFormat::OLDEST);
     match supported.iter().find(|(format, ..)| *format < newest) {
         None => Ok(newest),
         Some((format, node, version)) => refuse(format!(

@@ -11,8 +11,8 @@ use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::{
     DataFile, IN_PROGRESS, Key, Manifest, SavedKeyspace, SavedRange,
 };
+use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
-use atoll_base::{Feature, KeyspaceId};
 use atoll_client_connection::clock;
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::Catalog;
@@ -68,10 +68,7 @@ async fn attempt_until_done(
     let client = &transfer.client;
     let mut transfer = transfer.clone();
     let catalog = client.newest_catalog().await?;
-    // Until the cluster is upgraded, it may return to a release that reads no compressed backups.
-    if catalog.format().has(Feature::CompressedBackups) || transfer.previous.is_some() {
-        transfer.folder = transfer.folder.compressed();
-    }
+    transfer.folder = transfer.folder.compressed();
     for name in transfer.excluded.iter().filter(|name| catalog.keyspace(name).is_none()) {
         transfer.note(format!("there is no keyspace {} to exclude", name.escape_debug()));
     }
@@ -257,7 +254,7 @@ async fn begin(
     manifest.cluster = client.catalog().unique_id();
     for info in keyspaces {
         let mut saved = describe(streams.catalog(), info);
-        if strict.contains(&saved.name) && client.catalog().format().has(Feature::HistoryLimits) {
+        if strict.contains(&saved.name) {
             let shards = client.keyspace(&saved.name).history().await?;
             let set = shards.iter().find(|(_, history)| !history.is_default);
             saved.history = set.map(|(_, history)| history.limits.into());

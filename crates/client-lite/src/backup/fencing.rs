@@ -24,8 +24,7 @@ pub(super) async fn refuse_old_tokens(
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
     let mut all = client.keyspaces().await?;
-    let format = client.catalog().format();
-    if !format.has(Feature::MarkSweeps) || format.has(Feature::OwnGuardsOnly) {
+    if client.catalog().format().has(Feature::OwnGuardsOnly) {
         return Ok(());
     }
     all.retain(|it| !it.keyspace.protocol.is_hashed());

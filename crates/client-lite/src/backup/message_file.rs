@@ -54,8 +54,7 @@ impl MessageFile {
 
     /// Removes the files of the stream with this number, if they were created.
     pub(super) fn remove(folder: &Folder, number: usize) -> Result<(), BackupError> {
-        let mut names = ScheduleFile::names(number as u64).into_iter().chain([name_of(number)]);
-        names.try_for_each(|name| {
+        [ScheduleFile::name(number as u64), name_of(number)].into_iter().try_for_each(|name| {
             let path = folder.join(name);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

@@ -13,7 +13,6 @@
 
 mod buckets;
 mod changes;
-mod compat;
 mod create;
 mod fencing;
 mod leaderless;

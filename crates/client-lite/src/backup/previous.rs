@@ -45,7 +45,7 @@ impl Previous {
     pub(super) fn is_usable(&self, transfer: &Backup) -> bool {
         let Self { name, folder, manifest } = self;
         let why = if manifest.chain_length == 0 {
-            format!("{name} was made from data folders, or before cluster format 4")
+            format!("{name} was made from data folders, or by a release before 0.2.0")
         } else if manifest.cluster != transfer.client.catalog().unique_id() {
             format!("{name} is a backup of another cluster")
         } else if manifest.recipients != transfer.folder.recipient_texts() {

@@ -4,15 +4,12 @@
 //! has their split policies and the users. So no client sees a part of a backup. The hidden
 //! keyspaces are the only record of progress.
 
-mod compat;
-
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use atoll_api::TxnOp;
 use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease};
 use atoll_backup_files::merge::Part;
-use atoll_base::Feature;
 use atoll_cluster::catalog::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
@@ -61,7 +58,6 @@ pub(super) async fn restore(
     }
     let client = &transfer.client;
     let catalog = client.newest_catalog().await?;
-    compat::check_format(catalog.format(), manifest)?;
     let manifest = &settings::with_those_of_replaced(manifest, &catalog);
     let prefix = hidden_prefix(manifest) + &transfer.selection_id();
     let started = hidden_keyspaces(client).await?;
@@ -108,7 +104,7 @@ pub(super) async fn restore(
                 .note(format!("{}: {expired} keys have expired and are left out", saved.name)),
         }
         fill_partitioned(transfer, saved, &keyspace, revision).await?;
-        restore_limits(transfer, saved, &keyspace).await?;
+        restore_limits(saved, &keyspace).await?;
         client.pass_on_history(&hidden, &saved.name).await?;
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
@@ -127,7 +123,7 @@ pub(super) async fn restore(
         let mut txn = publish(catalog, &loaded)?;
         let mut parts: Vec<_> = users.iter().filter_map(|users| users.plan(catalog)).collect();
         for (saved, LoadedKeyspace { hidden, name, .. }) in manifest.keyspaces.iter().zip(&loaded) {
-            parts.extend(plan_settings(catalog, (hidden, name), saved)?);
+            parts.extend(plan_settings(catalog, (hidden, name), saved));
         }
         for part in parts {
             txn.compares.extend(part.compares);
@@ -154,29 +150,20 @@ pub(super) async fn restore(
 }
 
 /// Plans the split policy and the quota of a keyspace that gets its name.
-fn plan_settings(
-    catalog: &Catalog,
-    names: (&str, &str),
-    saved: &SavedKeyspace,
-) -> Result<Vec<TxnOp>, Failure> {
+fn plan_settings(catalog: &Catalog, names: (&str, &str), saved: &SavedKeyspace) -> Vec<TxnOp> {
     let (mut policy, mut quota) = (KeyspacePolicy::default(), Quota::default());
     (policy.auto_split, policy.target_shards) = (saved.auto_split, saved.target_shards);
     (quota.bytes, quota.rate) = (saved.quota_bytes, saved.quota_rate);
-    let policy = plan::balance::restore_keyspace(catalog, names, policy)?;
-    Ok(policy.into_iter().chain([plan::quota::restore(catalog, names, quota)]).collect())
+    let policy = plan::balance::restore_keyspace(catalog, names, policy);
+    policy.into_iter().chain([plan::quota::restore(catalog, names, quota)]).collect()
 }
 
 /// Sets the limits of history.
-async fn restore_limits(
-    transfer: &Backup,
-    saved: &SavedKeyspace,
-    keyspace: &Keyspace,
-) -> Result<(), Failure> {
-    let limits = compat::limits(transfer, saved);
-    if let Some(history) = limits.history {
+async fn restore_limits(saved: &SavedKeyspace, keyspace: &Keyspace) -> Result<(), Failure> {
+    if let Some(history) = saved.history.map(Into::into) {
         keyspace.set_history_limits(Some(history)).await?;
     }
-    if let Some(window) = limits.undo_window {
+    if let Some(window) = saved.undo_window_ms.map(Duration::from_millis) {
         keyspace.set_undo_window(Some(window)).await?;
     }
     Ok(())
@@ -305,7 +292,7 @@ fn with_saved_goal(
             .note(format!("{}: restored with 1 replica, as it was saved; {remedy}", saved.name));
     }
     let Some(first) = spec.replicas.filter(|first| *first < goal) else { return spec };
-    let grows = policy.is_empty() && catalog.format().has(Feature::ReplicaGoals);
+    let grows = policy.is_empty();
     let then = if grows { "it grows when nodes join" } else { "add nodes and replicas" };
     // With a goal, Raft takes two nodes too.
     let count = if grows && catalog.nodes().count() == 2 { 2 } else { first };
@@ -387,13 +374,8 @@ async fn load_streams(
 ) -> Result<(), BackupError> {
     let mut buckets = Buckets::default();
     for file in files {
-        if compat::leaves_out(transfer, file) {
-            continue;
-        }
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
-        let mut has_lost_names = false;
         while let Some(mut block) = blocking(|| blocks.next_block())? {
-            has_lost_names = has_lost_names || compat::loses_names(transfer, file, &block);
             buckets.continue_at(loader.revision(), &mut block);
             loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;

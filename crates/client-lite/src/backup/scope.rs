@@ -117,7 +117,6 @@ pub(super) fn record_left_out(transfer: &Backup, catalog: &Catalog, manifest: &m
             missing.entry(record.name.clone()).or_insert_with(why);
         }
     }
-    // Older programs know only the warnings.
     let warnings = missing.iter().map(|(name, why)| format!("keyspace {name} is left out: {why}"));
     manifest.warnings.extend(warnings);
     manifest.missing = missing.into_keys().collect();

@@ -20,7 +20,7 @@ use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::DataFile;
 use atoll_backup_files::saved_stream::SavedStream;
 use atoll_backup_files::schedule_file::ScheduleFile;
-use atoll_base::{Feature, LogIndex, Retry};
+use atoll_base::{LogIndex, Retry};
 use atoll_client_connection::ids::random;
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
@@ -267,21 +267,17 @@ impl View {
         let Described { options, birth, first, next, bytes, oldest, .. } = described;
         let (consumers, mut pull) = (Vec::new(), Vec::new());
         let mut info = StreamInfo { options, birth, first, next, bytes, oldest, consumers };
-        let may_defer = self.transfer.client.catalog().format().has(Feature::DeferredMessages);
         loop {
             let stream = name.clone();
             let after = info.consumers.last().map(|it| it.name.clone()).unwrap_or_default();
-            let query = match may_defer {
-                true => ViewQuery::ConsumersWithoutDeferred { stream, after },
-                false => ViewQuery::Consumers { stream, after },
-            };
+            let query = ViewQuery::ConsumersWithoutDeferred { stream, after };
             let page = match self.read(query).await? {
                 ViewResponse::Consumers(page) if page.is_empty() => break,
                 ViewResponse::Consumers(page) => page,
                 other => return Err(unexpected("a list of consumers", &other)),
             };
             for (mut consumer, pull_info) in page {
-                if may_defer && consumer.waiting + consumer.delayed > 0 {
+                if consumer.waiting + consumer.delayed > 0 {
                     self.add_deferred(name, &mut consumer).await?;
                 }
                 info.consumers.push(consumer);
@@ -289,12 +285,8 @@ impl View {
             }
         }
         let mut saved = SavedStream::new(info, described, pull);
-        if self.transfer.client.catalog().format().has(Feature::JobErrors) {
-            self.add_errors(name, &mut saved).await?;
-        }
-        if self.transfer.client.catalog().format().has(Feature::PostponedJobs) {
-            self.add_postponed(name, &mut saved).await?;
-        }
+        self.add_errors(name, &mut saved).await?;
+        self.add_postponed(name, &mut saved).await?;
         Ok(saved)
     }
 
@@ -304,15 +296,8 @@ impl View {
         number: usize,
         saved: &mut SavedStream,
     ) -> Result<(), BackupError> {
-        let format = self.transfer.client.catalog().format();
-        let query = if format.has(Feature::StoredSchedules) {
-            saved.schedules = self.copy_schedules(name, number).await?;
-            ViewQuery::ControlsInMemory { stream: name.clone() }
-        } else if format.has(Feature::StreamControls) {
-            ViewQuery::Controls { stream: name.clone() }
-        } else {
-            return Ok(());
-        };
+        saved.schedules = self.copy_schedules(name, number).await?;
+        let query = ViewQuery::ControlsInMemory { stream: name.clone() };
         saved.controls = match self.read(query).await? {
             ViewResponse::Controls(all) => all,
             other => return Err(unexpected("a list of schedules and limits", &other).into()),

@@ -1,19 +1,17 @@
-//! Saves streams as they are at the moment of the snapshot of keys. `stream_views` copies them, or
-//! `compat` in a cluster without [`Feature::StreamViews`].
+//! Saves streams as they are at the moment of the snapshot of keys. `stream_views` copies them.
 
 use std::time::SystemTime;
 
 use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::{DataFile, Key, SavedPartitions};
 use atoll_backup_files::saved_stream::stream_files;
-use atoll_base::Feature;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 
 use super::message_file::{CopiedStreams, PreviousFiles};
 use super::stream_sources::StreamSources;
+use super::stream_views;
 use super::transfer::Backup;
-use super::{compat, stream_views};
 use crate::{KeyspaceId, Snapshot};
 
 pub(super) struct StreamBackup<'a> {
@@ -34,10 +32,8 @@ impl<'a> StreamBackup<'a> {
         let (snapshot, taken_at, copied) = if keyspaces.is_empty() {
             // Only leaderless keyspaces are saved.
             (transfer.client.snapshot_at(Vec::new()), SystemTime::now(), CopiedStreams::new())
-        } else if sources.catalog.format().has(Feature::StreamViews) {
-            stream_views::copy(&mut sources, previous).await?
         } else {
-            compat::copy(&mut sources, previous).await?
+            stream_views::copy(&mut sources, previous).await?
         };
         Ok((Self { sources, copied, taken_at }, snapshot))
     }

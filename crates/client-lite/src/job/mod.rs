@@ -1,7 +1,5 @@
 //! MapReduce jobs on the cluster's nodes.
 
-#[cfg(feature = "jobs")]
-mod compat;
 mod feed;
 mod output;
 mod results;

@@ -1,6 +1,6 @@
 //! Checks a job, splits its input and submits it.
 
-use atoll_base::{ClusterFormat, Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use atoll_client_connection::ids::random;
 use atoll_cluster::job::{JobId, JobInput, JobRecord, JobRegions, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
@@ -8,7 +8,7 @@ use atoll_cluster::plan::region::check_new;
 use atoll_job::{Job, JobError, ObjectOutput, ShardRange, Split, Staging, TASKS_MAX};
 use bytes::Bytes;
 
-use super::{Jobs, TRIES, compat};
+use super::{Jobs, TRIES};
 use crate::job::{ATTEMPTS_MAX, JobHandle, output};
 use crate::kv::snapshot::{Snapshot, SnapshotPart};
 
@@ -41,16 +41,14 @@ struct Terms {
     attempts_max: u32,
     /// The failed jobs, whose unfinished output this one may replace.
     failed_writers: Vec<String>,
-    format: ClusterFormat,
 }
 
 /// Checks the job and lists its files.
 fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepared, Failure> {
-    let Terms { regions, slots, attempts_max, failed_writers, format } = terms;
+    let Terms { regions, slots, attempts_max, failed_writers } = terms;
     let store = atoll_s3::store();
     let functions = job.functions().map_err(refused)?.with_object_store(store.clone());
-    job = decide_backslashes(job, format);
-    compat::check_job(&job, format)?;
+    job = decide_backslashes(job);
     job.output_url()
         .map_or(Ok(()), |url| {
             ObjectOutput::new(&*store, url).with_failed_jobs(&failed_writers).check()
@@ -64,7 +62,6 @@ fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepar
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
     let files = functions.input_files(&job).map_err(refused)?;
-    compat::check_files(&job, &functions, &files, format)?;
     let mut splits = functions.splits(&job, &files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
     splits.extend(shards);
@@ -75,10 +72,7 @@ fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepar
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     // The nodes may read a file that this user can't. It must then stay unchanged.
-    let ranges = splits
-        .iter()
-        .flat_map(|split| &split.ranges)
-        .filter(|_| format.has(Feature::JobInputChecksums));
+    let ranges = splits.iter().flat_map(|split| &split.ranges);
     let checksums = ranges.map(|range| range.file.checksum(&job.folder).unwrap_or(0)).collect();
     let files = std::mem::take(&mut job.files);
     let parts_max = if functions.needs_one_part() { 1 } else { 2 * slots };
@@ -101,12 +95,9 @@ fn prepare(mut job: Job, shards: Vec<ShardRange>, terms: Terms) -> Result<Prepar
     })
 }
 
-/// Records in the job how all its tasks read backslashes, also if the cluster is upgraded meanwhile.
-/// Older builds know neither option, and always read escapes.
-fn decide_backslashes(job: Job, format: ClusterFormat) -> Job {
-    let is_plain = format.has(Feature::PlainJobLoads)
-        && job.output_keyspace().is_some()
-        && !job.has_option("escapes", "");
+/// Records in the job how its tasks read backslashes. Without the option `plain` they read escapes.
+fn decide_backslashes(job: Job) -> Job {
+    let is_plain = job.output_keyspace().is_some() && !job.has_option("escapes", "");
     let job = job.without_option("escapes").without_option("plain");
     if is_plain { job.option("plain", "") } else { job }
 }
@@ -155,15 +146,12 @@ impl Jobs {
         };
         let regions = self.regions(&job).await?;
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
-        let format = self.keyspace.client().catalog().format();
         let failed_writers =
             if job.output_url().is_some() { self.failed_writers().await } else { vec![] };
-        let terms = Terms { regions, slots, attempts_max, failed_writers, format };
+        let terms = Terms { regions, slots, attempts_max, failed_writers };
         let prepared = tokio::task::spawn_blocking(move || prepare(job, shards, terms)).await;
         let Prepared { mut record, mut input } = prepared.map_err(panicked)??;
-        if format.has(Feature::JobKeyspaceIds) {
-            input.keyspaces = snapshot.iter().flat_map(Snapshot::keyspace_ids).collect();
-        }
+        input.keyspaces = snapshot.iter().flat_map(Snapshot::keyspace_ids).collect();
         let id = self.take_number().await?;
         // Nodes treat a folder with this name as owned by the job.
         let name = format!("{id}-{:08x}", random() as u32);
@@ -222,7 +210,6 @@ impl Jobs {
         client.ready().await?;
         let (nodes, has_keyspace) = {
             let map = client.inner().map.load();
-            map.catalog.format().require_feature(Feature::Jobs)?;
             (map.catalog.nodes().count() as u32, map.catalog.keyspace(KEYSPACE).is_some())
         };
         if !has_keyspace {
@@ -293,17 +280,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backslashes_are_plain_only_when_all_nodes_know_that() {
+    fn backslashes_are_plain_unless_the_job_asks_for_escapes() {
         let job = Job::new("sort").input("file").output("keyspace:out");
         let with_escapes = job.clone().option("escapes", "");
-        for (job, format, is_plain) in [
-            (&job, 7, true),
-            (&job, 6, false),
-            (&with_escapes, 7, false),
-            (&with_escapes, 6, false),
-        ] {
-            let stored = decide_backslashes(job.clone(), ClusterFormat(format));
-            assert_eq!(stored.has_options(), is_plain, "format {format}: {job:?}");
+        for (job, is_plain) in [(job, true), (with_escapes, false)] {
+            let stored = decide_backslashes(job);
             assert_eq!(stored.functions().unwrap().has_escapes(), !is_plain);
         }
     }

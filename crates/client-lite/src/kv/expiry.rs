@@ -1,13 +1,11 @@
 //! Keys with a time to live.
 //!
-//! The shard stores the time with the key. If the cluster's format is too old for that, `compat`
-//! attaches the key to a lease.
+//! The shard stores the time with the key.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_api::refusal::Refusal;
 use atoll_api::{Expiry, Op, PutOp};
-use atoll_base::{Code, Failure, Happened, Timestamp};
+use atoll_base::{Code, Failure, Timestamp};
 use atoll_client_connection::clock::millis;
 use bytes::Bytes;
 
@@ -16,12 +14,10 @@ use super::keyspace::{Keyspace, PutResponse};
 impl Keyspace {
     /// Sets a key that is deleted after `ttl`, unless it is overwritten first.
     ///
-    /// The time counts on the wall clocks of the nodes, through restarts and leader changes. In a
-    /// cluster of format 1 or 2 it is a lower bound: it is raised to at least 2 s, may be up to 5 %
-    /// longer, and restarts when the shard's leader changes.
+    /// The time counts on the wall clocks of the nodes, through restarts and leader changes.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `PreconditionFailed` in a leaderless keyspace before format 3.
+    /// As [`Keyspace::put`].
     ///
     /// # Examples
     /// ```no_run
@@ -46,41 +42,21 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put_with_ttl`].
     pub async fn put_op_with_ttl(&self, op: PutOp, ttl: Duration) -> Result<PutResponse, Failure> {
-        self.put_expiring(op, Expiry::After(millis(ttl)), ttl).await
+        self.put_expiring(op, Expiry::After(millis(ttl))).await
     }
 
-    /// As [`Keyspace::put_op_with_ttl`], for a key that expires at `time`. Before format 3 it
-    /// lives at least 2 s, and up to an eighth longer than requested.
+    /// As [`Keyspace::put_op_with_ttl`], for a key that expires at `time`.
     ///
     /// # Errors
     /// As [`Keyspace::put_with_ttl`].
     pub async fn put_op_until(&self, op: PutOp, time: SystemTime) -> Result<PutResponse, Failure> {
         let at = Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
-        // Rounded up by at most a sixteenth, so that keys with different times share leases.
-        let seconds = time.duration_since(SystemTime::now()).unwrap_or_default().as_secs() + 1;
-        let seconds = seconds.next_multiple_of(1 << seconds.ilog2().saturating_sub(4));
-        self.put_expiring(op, Expiry::At(at), Duration::from_secs(seconds)).await
+        self.put_expiring(op, Expiry::At(at)).await
     }
 
-    /// Stores `expiry`, or uses a lease of `ttl` if the cluster's format is too old for that.
-    async fn put_expiring(
-        &self,
-        op: PutOp,
-        expiry: Expiry,
-        ttl: Duration,
-    ) -> Result<PutResponse, Failure> {
+    async fn put_expiring(&self, op: PutOp, expiry: Expiry) -> Result<PutResponse, Failure> {
         check_no_lease(&op)?;
-        match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
-            // Also from a node that has not seen the upgrade yet.
-            Err(failure)
-                if matches!(Refusal::of(&failure), Some(Refusal::ExpiryNeedsUpgrade { .. }))
-                    && failure.happened == Happened::No
-                    && !self.protocol().await?.is_hashed() =>
-            {
-                self.put_on_lease(op, ttl).await
-            }
-            result => result,
-        }
+        self.send_put(op.key.clone(), Op::ExpiringPut(op, expiry)).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::{HistoryLimits, HistoryOp, Op, ShardHistory};
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -30,10 +30,7 @@ impl Client {
             name != "system"
                 && catalog.keyspace(name).is_some_and(|it| !it.record.protocol.is_hashed())
         };
-        if !catalog.format().has(Feature::HistoryLimits)
-            || !has_history(new)
-            || !has_history(replaced)
-        {
+        if !has_history(new) || !has_history(replaced) {
             return Ok(());
         }
         let id = catalog.require_keyspace(replaced)?.record.id;
@@ -65,7 +62,7 @@ impl Client {
 }
 
 impl Keyspace {
-    /// The history that each shard has, and its limits, in key order. Needs cluster format 4.
+    /// The history that each shard has, and its limits, in key order.
     ///
     /// # Errors
     /// As [`Keyspace::get`]; `Unsupported` in a leaderless keyspace.
@@ -82,7 +79,7 @@ impl Keyspace {
     }
 
     /// Sets how much history each shard keeps; `None` returns to the defaults. Shards that are split
-    /// off later inherit the limits. The undo window stays. Needs cluster format 4 and, with access control, role `root`.
+    /// off later inherit the limits. The undo window stays. With access control, it needs the role `root`.
     ///
     /// # Errors
     /// As [`Keyspace::put`]. Some shards may then have the new limits: repeat the call.
@@ -127,14 +124,11 @@ impl Keyspace {
         self.on_each_shard(apply).await.map(drop)
     }
 
-    /// Refuses `feature` in a leaderless keyspace, and if the cluster's format lacks it.
-    pub(super) async fn require_history(&self, feature: Feature) -> Result<(), Failure> {
+    /// Refuses a call that needs history in a leaderless keyspace.
+    pub(super) async fn require_history(&self) -> Result<(), Failure> {
         if self.protocol().await?.is_hashed() {
             let text = format!("keyspace {} is leaderless, and has no history", self.name);
             return Err(Failure::new(Code::Unsupported, text));
-        }
-        if !self.client.catalog().format().has(feature) {
-            self.client.newest_catalog().await?.format().require_feature(feature)?;
         }
         Ok(())
     }
@@ -144,7 +138,7 @@ impl Keyspace {
         &self,
         call: impl Fn(ShardId) -> F,
     ) -> Result<Vec<(ShardId, T)>, Failure> {
-        self.require_history(Feature::HistoryLimits).await?;
+        self.require_history().await?;
         let mut done = BTreeMap::new();
         loop {
             let shards = self.shards(&Keys::all(), self.deadline()).await?;

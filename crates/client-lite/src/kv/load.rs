@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::{ConsumerPosition, KeyValue, LoadData, LoadOp, MarkOp, Op, TxnOp, stream_home};
-use atoll_base::{Code, Failure, Feature, Revision};
+use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
 use bytes::Bytes;
@@ -104,11 +104,11 @@ pub(crate) fn publish(catalog: &Catalog, loaded: &[LoadedKeyspace]) -> Result<Tx
     let mut txn = plan::rename_keyspaces(catalog, &names)?;
     for (stream, _) in current.iter().filter(|(stream, _)| !wanted.contains_key(*stream)) {
         if loaded.iter().any(|it| it.name == stream.0) {
-            txn.then.extend(current.plan(stream, &[], catalog.format())?);
+            txn.then.extend(current.plan(stream, &[])?);
         }
     }
     for (stream, patterns) in &wanted {
-        txn.then.extend(current.plan(stream, patterns, catalog.format())?);
+        txn.then.extend(current.plan(stream, patterns)?);
     }
     Ok(txn)
 }
@@ -214,10 +214,8 @@ impl Loader {
         mut consumers: Vec<ConsumerPosition>,
     ) -> Result<(), Failure> {
         let (home, mut positions) = (stream_home(&stream), Vec::new());
-        let can_split =
-            self.keyspace.client().catalog().format().has(Feature::StepwiseConsumerLoads);
         for consumer in &mut consumers {
-            if can_split && consumer.unacknowledged.len() > UNACKNOWLEDGED_SHARED_MAX {
+            if consumer.unacknowledged.len() > UNACKNOWLEDGED_SHARED_MAX {
                 let unacknowledged = std::mem::take(&mut consumer.unacknowledged);
                 let first = unacknowledged[0];
                 positions.push(ConsumerPosition { unacknowledged, ..consumer.clone() });

@@ -2,7 +2,6 @@
 
 mod barrier;
 pub(crate) mod batch;
-mod compat;
 pub(crate) mod cut;
 pub(crate) mod expiry;
 pub(crate) mod expiry_times;

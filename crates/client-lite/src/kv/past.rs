@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{DatedVersion, KeyRange, KeyValue};
-use atoll_base::{Code, Failure, Feature, KeyspaceId, Retry, Revision, ShardId, Timestamp};
+use atoll_base::{Code, Failure, KeyspaceId, Retry, Revision, ShardId, Timestamp};
 use atoll_client_connection::clock;
 use atoll_cluster::catalog::{Record, RecordKey};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
-use time::UtcDateTime;
+use jiff::civil::date;
 use tokio::time::Instant;
 
 use super::cut::send;
@@ -52,7 +52,7 @@ struct Round {
 
 impl Client {
     /// Takes a snapshot of these keyspaces as they were at a past time. It has every transaction
-    /// whole or not at all, and delays no writes. Needs cluster format 4, and the right to read all
+    /// whole or not at all, and delays no writes. Needs the right to read all
     /// keys.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl Client {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         for name in &names {
-            self.keyspace(name).require_history(Feature::PastReads).await?;
+            self.keyspace(name).require_history().await?;
         }
         let (deadline, mut retries, mut before) =
             (self.default_deadline(), ConflictRetries::new(), None);
@@ -238,7 +238,7 @@ impl Keyspace {
     }
 
     /// Lists one page of a key's versions, the newest first. For the next page, pass the last
-    /// revision as `before`; the page after the last one is empty. Needs cluster format 4.
+    /// revision as `before`; the page after the last one is empty.
     ///
     /// # Errors
     /// As [`Keyspace::get`]; `Unsupported` in a leaderless keyspace. A page ends before a version
@@ -249,7 +249,7 @@ impl Keyspace {
         before: Option<Revision>,
     ) -> Result<Vec<KeyVersion>, Failure> {
         let key = key.into();
-        self.require_history(Feature::KeyVersions).await?;
+        self.require_history().await?;
         let dest = Where::Key { keyspace: self.target(), key: &key };
         let body = RequestBody::KeyHistory { key: key.clone(), before };
         let version = |DatedVersion { revision, time, kv }| KeyVersion {
@@ -267,10 +267,8 @@ impl Keyspace {
 /// Formats a time as in RFC 3339, in UTC and with milliseconds.
 #[must_use]
 pub fn rfc3339(time: SystemTime) -> String {
-    let at = UtcDateTime::from_unix_timestamp_nanos(i128::from(millis(time)) * 1_000_000);
-    let at = at.unwrap_or(UtcDateTime::MAX);
-    let (hour, minute, second, milli) = at.as_hms_milli();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", at.date())
+    let at = date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(Duration::from_millis(millis(time)));
+    format!("{at:.3}Z")
 }
 
 /// Milliseconds since 1970.

@@ -146,8 +146,8 @@ impl Client {
         if has_them(id) { Ok(id) } else { Err(replaced(name)) }
     }
 
-    /// Asks the leaders of these keyspaces to delay new writes, for 2 s at most (200 ms in builds
-    /// before format 3, or without permission to read all keys); zero ends the delay. Best effort:
+    /// Asks the leaders of these keyspaces to delay new writes, for 2 s at most (200 ms without
+    /// permission to read all keys); zero ends the delay. Best effort:
     /// a leader that has delayed writes recently declines.
     ///
     /// # Errors

@@ -167,7 +167,7 @@ impl AcquireSpec {
             Happened::No => format!("{}: {}", self.not_free_text(), failure.message),
             Happened::Maybe | Happened::Yes => self.not_free_text(),
         };
-        Failure { message, ..failure.with_happened(Happened::No) }
+        failure.with_happened(Happened::No).with_message(message)
     }
 
     pub(crate) fn not_free_text(&self) -> String {

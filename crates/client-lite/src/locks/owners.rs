@@ -7,7 +7,7 @@ use atoll_api::{
     Busy, Command, CommandId, KeyValue, LeaseOp, LeaseOwner, ListedLock, LockHolder, LockInfo,
     Mode, Op, Owner, PartKey, Reply, Token,
 };
-use atoll_base::{Failure, Feature, LeaseId};
+use atoll_base::{Failure, LeaseId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -58,10 +58,6 @@ impl Keyspace {
     /// # }
     /// ```
     pub async fn lease_owners(&self, name: &Bytes) -> Result<Vec<LeaseOwner>, Failure> {
-        self.client.ready().await?;
-        if !self.has_owners() {
-            return Ok(Vec::new());
-        }
         let dest = Where::Key { keyspace: self.target(), key: name };
         let body = RequestBody::LeaseOwners { name: name.clone() };
         match self.inner().read(dest, body, self.deadline()).await?.1 {
@@ -125,17 +121,11 @@ impl Keyspace {
 
     /// Adds the handle's owner to a command that makes a lease, a stream or a semaphore.
     pub(crate) fn with_owner(&self, mut op: Op) -> Op {
-        op.replace_owner(|| self.owner.as_deref().filter(|_| self.has_owners()).cloned());
-        if let Some(owner) = self.owner.as_deref()
-            && self.inner().map.load().catalog.format().has(Feature::ResourceOwners)
-        {
+        op.replace_owner(|| self.owner.as_deref().cloned());
+        if let Some(owner) = self.owner.as_deref() {
             op.replace_creator(|| Some(owner.clone()));
         }
         op
-    }
-
-    fn has_owners(&self) -> bool {
-        self.inner().map.load().catalog.format().has(Feature::LeaseOwners)
     }
 }
 

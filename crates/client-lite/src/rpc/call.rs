@@ -251,10 +251,8 @@ impl Inner {
     /// The user of the gateway's current call, if the shard records users. Such users share no
     /// client id (SESSION-7).
     pub(crate) fn caller(&self, route: &Route) -> Option<Arc<str>> {
-        atoll_client_connection::observer::user_of_commands().filter(|_| {
-            route.shard != ShardId::SYSTEM
-                && self.map.load().catalog.format().has(Feature::ResourceOwners)
-        })
+        atoll_client_connection::observer::user_of_commands()
+            .filter(|_| route.shard != ShardId::SYSTEM)
     }
 
     /// The user for whom the shard will apply a command.
@@ -549,14 +547,8 @@ impl Inner {
     }
 }
 
-/// Refuses a request that a node of an older build would misunderstand.
+/// Refuses a command that a node of the previous release would only report as unknown.
 pub(super) fn check_format(body: &RequestBody, format: ClusterFormat) -> Result<(), Failure> {
-    if body.has_expiry() {
-        // It would ignore the TTL.
-        format.require_feature(Feature::ExpiryTimes)?;
-    }
     let RequestBody::Command(command) = body else { return Ok(()) };
-    let description = command.op.describe();
-    // It would only report an unknown call.
-    if description.is_sent_encoded() { description.check_format(format) } else { Ok(()) }
+    command.op.describe().check_format(format)
 }

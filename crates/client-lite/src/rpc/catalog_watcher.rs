@@ -151,6 +151,15 @@ impl CatalogWatcher {
                         last = Failure::new(Code::NoLeader, text);
                         break;
                     }
+                    // Another node may have a later catalog. A node's own client takes an old one,
+                    // because a witness needs its addresses to elect the leader that upgrades it.
+                    Ok((catalog, _))
+                        if self.inner.own_node.is_none()
+                            && let Err(failure) = catalog.format().check_supported() =>
+                    {
+                        last = failure;
+                        break;
+                    }
                     Ok((catalog, first)) => {
                         let is_installed = self.install(catalog);
                         *first_key = first.filter(|_| is_installed);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_client_connection::ids::SharedIds;
 use atoll_client_connection::node_connection::NodeConnection;
 use atoll_client_connection::options::Options;
@@ -40,8 +40,6 @@ pub(crate) struct ShardState {
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
     pub(crate) ids: SharedIds,
-    /// Leases that keys with a TTL share.
-    pub(crate) ttl_leases: SharedLeases,
 }
 
 impl ShardState {
@@ -75,24 +73,6 @@ impl ShardState {
         let learned = *self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         self.leader().filter(|_| learned.is_some_and(|at| at.elapsed() < FALLBACK_DURATION))
     }
-}
-
-/// The leases of one shard that still accept keys, by TTL.
-#[derive(Debug, Default)]
-pub(crate) struct SharedLeases(Mutex<BTreeMap<Duration, SharedLease>>);
-
-impl SharedLeases {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<Duration, SharedLease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct SharedLease {
-    pub(crate) id: LeaseId,
-    pub(crate) epoch: Epoch,
-    pub(crate) window_end: Instant,
-    pub(crate) bytes: usize,
 }
 
 /// The connections to one node.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_api::{Command, IntentOp, Op, OwnedOp, PartKey, Reply, TxnId};
-use atoll_base::{Failure, Feature, KeyspaceId};
+use atoll_base::{Failure, KeyspaceId};
 use atoll_client_connection::link::Connector as _;
 use atoll_client_connection::observer::user_of_commands;
 use atoll_cluster::RequestBody;
@@ -20,9 +20,7 @@ impl Inner {
             Some(user) => OwnedOp::name_of(&user).into(),
             None => self.links.credentials().user()?.into(),
         };
-        let is_recorded = !user.is_empty()
-            && anchor.keyspace != KeyspaceId::SYSTEM
-            && self.map.load().catalog.format().has(Feature::ResourceOwners);
+        let is_recorded = !user.is_empty() && anchor.keyspace != KeyspaceId::SYSTEM;
         is_recorded.then_some(user)
     }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{Command, DeliveryId, Op, StreamOp, StreamStep, TxnOp, TxnStep};
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
+use atoll_base::{Code, Failure, Happened, KeyspaceId};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
 use futures_util::StreamExt;
@@ -120,11 +120,7 @@ async fn send(stream: &Stream, batch: Vec<Ack>) {
 /// Returns the result of all, or `None` if none was applied and each needs a command of its own.
 async fn send_together(stream: &Stream, batch: &[Ack]) -> Option<Result<(), Failure>> {
     let (keyspace, home) = (&stream.keyspace, stream.home());
-    // Older nodes refuse such a transaction on a full disk.
-    if batch.len() == 1
-        || stream.is_guarded()
-        || !keyspace.inner().map.load().catalog.format().has(Feature::BatchedAcks)
-    {
+    if batch.len() == 1 || stream.is_guarded() {
         return None;
     }
     let step = |it: &Ack| TxnStep::Stream(StreamStep::Ack(it.delivery.clone()));

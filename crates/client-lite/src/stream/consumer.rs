@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{JoinOp, StreamOp, StreamReply, Worker};
-use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_base::{Code, Failure, Happened};
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::observer::{CallMemory, for_same_user};
 use atoll_cluster::catalog::partitions::Partitions;
@@ -53,8 +53,6 @@ pub struct ConsumerBuilder {
     prefetch: u64,
     from: Option<u64>,
     position: StreamPosition,
-    /// In a partition: the error if the consumer has a hold.
-    pub(super) no_hold: Option<Failure>,
     pub(super) by_key: bool,
     tries: Option<u64>,
     hold: Option<Duration>,
@@ -76,7 +74,6 @@ impl Stream {
             prefetch: PREFETCH,
             from: None,
             position: StreamPosition::default(),
-            no_hold: None,
             by_key: false,
             tries: None,
             hold: None,
@@ -207,17 +204,6 @@ impl ConsumerBuilder {
             let text = format!("prefetch is {prefetch}, 1 to {PREFETCH_MAX} are allowed");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        let no_hold = (prefetch < count && !self.may_report()).then(|| {
-            let text = format!(
-                "prefetch is {prefetch}, with a hold it must be at least {count}: a worker has a \
-                 message of each partition, and before cluster format 4 its hold runs while it \
-                 waits"
-            );
-            Failure::new(Code::InvalidArgument, text)
-        });
-        if let (Some(failure), Some(1..)) = (&no_hold, self.hold_ms()) {
-            return Err(failure.clone());
-        }
         let one = |at: u32| Self {
             stream: self.stream.at(record, at),
             parent: Some(self.stream.bound_to(record.parent)),
@@ -225,7 +211,6 @@ impl ConsumerBuilder {
             from: self.position.get(at).or(self.from),
             position: StreamPosition::default(),
             consumer: self.consumer.clone(),
-            no_hold: no_hold.clone(),
             on_outage: self.on_outage.clone(),
             ..*self
         };
@@ -234,10 +219,6 @@ impl ConsumerBuilder {
 
     pub(super) fn hold_ms(&self) -> Option<u64> {
         self.hold.map(|d| u64::try_from(d.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
-    }
-
-    pub(crate) fn may_report(&self) -> bool {
-        self.stream.keyspace.inner().map.load().catalog.format().has(Feature::WorkerReports)
     }
 
     pub(super) async fn join(&self) -> Result<Arc<Membership>, Failure> {
@@ -249,7 +230,6 @@ impl ConsumerBuilder {
             let session =
                 lock_session(keyspace, &home, (self.ttl, Duration::ZERO), deadline).await?;
             let worker = Worker { lease: session.session(), number: session.next_request() };
-            let reports = self.may_report();
             let join = StreamOp::Join(JoinOp {
                 stream: self.stream.name.clone(),
                 consumer: self.consumer.clone(),
@@ -259,14 +239,13 @@ impl ConsumerBuilder {
                 by_key: self.by_key,
                 tries: self.tries,
                 hold_ms: self.hold_ms(),
-                reports,
-                may_lapse: keyspace.client().catalog().format().has(Feature::LapsedDeliveries),
+                reports: true,
+                may_lapse: true,
             });
             // The tokens of its deliveries mean other messages in a later keyspace of this name.
             let stream = self.stream.bound_to(session.keyspace());
             let names = (stream, self.consumer.clone());
-            let membership =
-                Arc::new(Membership::new(names, Arc::clone(&session), worker, reports));
+            let membership = Arc::new(Membership::new(names, Arc::clone(&session), worker));
             let joining = Joining::new(&membership);
             let joined = membership.stream.command(join).await;
             if !joined.as_ref().is_err_and(|failure| failure.happened != Happened::No) {
@@ -398,8 +377,7 @@ impl Consumer {
             given.is_rate_limited && membership.may_have_lapsed(*reservations_sent);
         if is_lost() {
             self.first = None;
-        } else if !may_exceed_rate
-            && membership.progress().try_start(given.token, given.is_suspect && membership.reports)
+        } else if !may_exceed_rate && membership.progress().try_start(given.token, given.is_suspect)
         {
             return self.first.take().map(|first| self.hand_out(first.received));
         } else {
@@ -410,15 +388,14 @@ impl Consumer {
         None
     }
 
-    fn hand_out(&self, Received { given, at, membership, received_at, .. }: Received) -> Delivery {
-        let held_since = if membership.reports { Instant::now() } else { received_at };
+    fn hand_out(&self, Received { given, at, membership, .. }: Received) -> Delivery {
         if given.is_rate_limited {
             membership.report_rate_limited();
         }
         let running = self.isolation.start(&given, Arc::clone(&membership));
         let place = (self.name.clone(), self.has_partitions.then_some(at));
         let acks = self.members[at as usize].acks.clone();
-        Delivery::new(place, (membership, acks), (given, held_since), running)
+        Delivery::new(place, (membership, acks), given, running)
     }
 
     /// Whether a cancelled [`Consumer::next`] was waiting for other messages to be settled.
@@ -450,11 +427,8 @@ impl Consumer {
     /// As [`Consumer::close`].
     #[doc(hidden)]
     pub async fn close_after_crash(self, deliveries: Vec<Delivery>) -> Result<(), Failure> {
-        let (reported, others) =
-            deliveries.into_iter().partition::<Vec<_>, _>(Delivery::is_reported);
-        join_all(others.into_iter().map(|it| it.nak(None))).await;
         let left = self.stop(|stop| _ = stop.send(())).await;
-        reported.into_iter().for_each(Delivery::forget);
+        deliveries.into_iter().for_each(Delivery::forget);
         left
     }
 

@@ -1,4 +1,4 @@
-//! The pauses and limits of consumers, and schedules. All need cluster format 5 or later.
+//! The pauses and limits of consumers, and schedules.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +7,7 @@ use atoll_api::control_op::{ControlOp, ScheduleRange, StreamControls};
 use atoll_api::refusal::Refusal;
 use atoll_api::schedule::{LISTED_BYTES_MAX, Schedule, ScheduleStatus};
 use atoll_api::{Appended, Expiry, NewMessage, StreamOp, StreamReply};
-use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
+use atoll_base::{Code, Failure, Happened, Timestamp};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::{Partitions, partition_of, partition_of_name};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
@@ -168,9 +168,8 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// As [`Stream::delete_schedule`]. It needs cluster format 6.
+    /// As [`Stream::delete_schedule`].
     pub async fn pause_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
-        self.require_feature(Feature::StoredSchedules).await?;
         self.control_schedule(&name.into(), &ControlOp::PauseSchedule).await.map(drop)
     }
 
@@ -180,7 +179,6 @@ impl Stream {
     /// # Errors
     /// As [`Stream::pause_schedule`].
     pub async fn resume_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
-        self.require_feature(Feature::StoredSchedules).await?;
         self.control_schedule(&name.into(), &ControlOp::ResumeSchedule).await.map(drop)
     }
 
@@ -191,7 +189,6 @@ impl Stream {
     /// `PreconditionFailed` if the schedule allows no overlap and its last message is unacknowledged;
     /// otherwise as [`Stream::pause_schedule`] and [`Stream::publish`].
     pub async fn run_schedule(&self, name: impl Into<Bytes>) -> Result<Appended, Failure> {
-        self.require_feature(Feature::StoredSchedules).await?;
         match self.control_schedule(&name.into(), &ControlOp::RunSchedule).await? {
             StreamReply::Published(mut all) if all.len() == 1 => Ok(all.remove(0)),
             other => Err(unexpected("a run of a schedule", &other)),
@@ -218,7 +215,6 @@ impl Stream {
         name: impl Into<Bytes>,
     ) -> Result<Option<ScheduleStatus>, Failure> {
         let name = &name.into();
-        self.require_feature(Feature::StreamControls).await?;
         self.routed(
             |record| async move { self.part_of(name, record.as_ref()).own_schedule(name).await },
         )
@@ -252,13 +248,11 @@ impl Stream {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         let range = ScheduleRange { after: after.into(), limit: Some(limit) };
-        self.require_feature(Feature::StreamControls).await?;
         let found = self.controls_of_parts(None, &range).await?;
         let mut page = SchedulePage { total: found.schedule_count, ..SchedulePage::default() };
         let mut has_more = found.has_more_schedules;
         let mut bytes = 0;
-        // Older nodes ignore the range.
-        for status in found.schedules.into_iter().filter(|it| it.name > range.after) {
+        for status in found.schedules {
             bytes += status.schedule.cost();
             if page.schedules.len() as u64 == limit || bytes > LISTED_BYTES_MAX {
                 has_more = true;
@@ -283,10 +277,6 @@ impl Stream {
     /// name even if it has none.
     #[doc(hidden)]
     pub async fn controls_named(&self, only: Option<&Bytes>) -> Result<StreamControls, Failure> {
-        if !self.keyspace.client().catalog().format().has(Feature::StreamControls) {
-            // Older nodes don't know the query.
-            return Ok(StreamControls::default());
-        }
         self.controls_of_parts(only, &ScheduleRange::default()).await
     }
 
@@ -346,7 +336,6 @@ impl Stream {
 
     /// A misspelled name must not look like a pause.
     async fn control_existing(&self, name: Bytes, op: ControlOp) -> Result<(), Failure> {
-        self.require_feature(Feature::StreamControls).await?;
         if self.controls_named(Some(&name)).await?.consumers.is_empty() {
             let [stream, consumer] = &[&self.name, &name].map(|it| it.escape_ascii().to_string());
             return Err(Refusal::ConsumerNotFound { stream, consumer }.into());

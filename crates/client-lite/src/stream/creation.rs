@@ -42,7 +42,7 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// As [`Stream::create`]; `PreconditionFailed` before cluster format 3, and at the cluster's
+    /// As [`Stream::create`]; `PreconditionFailed` at the cluster's
     /// or the user's limit of shards.
     pub async fn create_with_partitions(
         &self,

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use atoll_api::queued_job::{QueuedJobId, cut_error};
 use atoll_api::refusal::Refusal;
 use atoll_api::{Delivery as Given, DeliveryId, Expiry, Message, StreamOp};
-use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_base::{Code, Failure, Happened};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::token_with_partition;
 use bytes::Bytes;
@@ -76,7 +76,7 @@ impl Delivery {
     pub(super) fn new(
         (stream, partition): (Bytes, Option<u32>),
         (membership, acks): (Arc<Membership>, AckQueue),
-        (given, held_since): (Given, Instant),
+        given: Given,
         running: Running,
     ) -> Self {
         let token = token_with_partition(given.token, partition.unwrap_or(0));
@@ -84,7 +84,7 @@ impl Delivery {
         let id = DeliveryId { stream, consumer, offset: given.message.offset, token };
         let unsettled = Unsettled { verdict: DROPPED, is_uncertain: false, _running: running };
         let settlement = Arc::new(Settlement(Mutex::new(Some(unsettled))));
-        Self { membership, acks, partition, given, id, held_since, settlement }
+        Self { membership, acks, partition, given, id, held_since: Instant::now(), settlement }
     }
 
     /// The message.
@@ -196,11 +196,6 @@ impl Delivery {
         Arc::clone(&self.settlement)
     }
 
-    /// Whether the shard knows when the program got the message.
-    pub(super) fn is_reported(&self) -> bool {
-        self.membership.reports
-    }
-
     /// Acknowledges the message, so that it is not delivered to this consumer again. Concurrent
     /// calls of one worker share a request.
     ///
@@ -225,7 +220,7 @@ impl Delivery {
 
     /// Reports a failure. The message is redelivered after `pause`, which defaults to one second
     /// and doubles with each failure, up to an hour. After the consumer's last try it goes to the
-    /// dead-letter stream. A pause is limited to a century, and before cluster format 7 to an hour.
+    /// dead-letter stream. A pause is limited to a century.
     ///
     /// Cancel safe: as [`Delivery::ack`].
     ///
@@ -245,7 +240,7 @@ impl Delivery {
     }
 
     /// As [`Delivery::nak`], and `reason` becomes the job's last error. It is cut to
-    /// [`JOB_ERROR_BYTES_MAX`](crate::JOB_ERROR_BYTES_MAX), and left out before cluster format 6.
+    /// [`JOB_ERROR_BYTES_MAX`](crate::JOB_ERROR_BYTES_MAX).
     ///
     /// # Errors
     /// As [`Delivery::ack`].
@@ -283,7 +278,7 @@ impl Delivery {
     /// Cancel safe: as [`Delivery::ack`].
     ///
     /// # Errors
-    /// `PreconditionFailed` before cluster format 7, `InvalidArgument` for a message of a dead-letter
+    /// `InvalidArgument` for a message of a dead-letter
     /// stream. The delivery then counts as an ordinary failure. Otherwise as [`Delivery::ack`].
     pub async fn reject(self, reason: &str) -> Result<(), Failure> {
         self.try_reject(reason).await
@@ -294,7 +289,7 @@ impl Delivery {
     /// # Errors
     /// As [`Delivery::reject`].
     pub async fn try_reject(&self, reason: &str) -> Result<(), Failure> {
-        self.settle_with(Feature::RejectedJobs, Verdict::Reject(cut_error(reason).to_owned())).await
+        self.settle(Verdict::Reject(cut_error(reason).to_owned())).await
     }
 
     /// Gives the message back until `delay` is over. That uses no try, and the job is listed as
@@ -311,7 +306,7 @@ impl Delivery {
     /// Cancel safe: as [`Delivery::ack`].
     ///
     /// # Errors
-    /// `PreconditionFailed` before cluster format 7, `InvalidArgument` for a delay of over 366 days.
+    /// `InvalidArgument` for a delay of over 366 days.
     /// The delivery then counts as an ordinary failure. Otherwise as [`Delivery::ack`].
     pub async fn postpone(self, delay: Duration) -> Result<(), Failure> {
         self.try_postpone(delay).await
@@ -332,7 +327,7 @@ impl Delivery {
     /// As [`Delivery::postpone`].
     pub async fn try_postpone(&self, delay: Duration) -> Result<(), Failure> {
         let until = Expiry::After(millis(delay));
-        self.settle_with(Feature::PostponedJobs, Verdict::Postpone(until)).await
+        self.settle(Verdict::Postpone(until)).await
     }
 
     /// As [`Delivery::postpone_until`], but the worker keeps the message after an error.
@@ -341,7 +336,7 @@ impl Delivery {
     /// As [`Delivery::postpone`].
     pub async fn try_postpone_until(&self, time: SystemTime) -> Result<(), Failure> {
         let until = Expiry::At(timestamp(time));
-        self.settle_with(Feature::PostponedJobs, Verdict::Postpone(until)).await
+        self.settle(Verdict::Postpone(until)).await
     }
 
     /// Whether the delivery is known to be over.
@@ -349,13 +344,6 @@ impl Delivery {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.settlement.lock().is_none()
-    }
-
-    /// Sends a verdict that needs a feature of the cluster.
-    async fn settle_with(&self, feature: Feature, verdict: Verdict) -> Result<(), Failure> {
-        let required = self.membership.stream.require_feature(feature).await;
-        required.inspect_err(|failure| self.note_error(&failure.message))?;
-        self.settle(verdict).await
     }
 
     async fn settle(&self, verdict: Verdict) -> Result<(), Failure> {

@@ -32,12 +32,10 @@ impl Stream {
         self.keyspace.inner().require_feature(feature, self.keyspace.deadline()).await
     }
 
-    /// The command for a nak. It has the reason if the cluster's format allows that.
+    /// The command for a nak.
     #[must_use]
     pub fn nak_op(&self, delivery: DeliveryId, pause_ms: Option<u64>, reason: &str) -> StreamOp {
-        if reason.is_empty()
-            || !self.keyspace.inner().map.load().catalog.format().has(Feature::JobErrors)
-        {
+        if reason.is_empty() {
             return StreamOp::Nak { delivery, pause_ms };
         }
         StreamOp::Fail { delivery, pause_ms, reason: cut_error(reason).to_owned() }

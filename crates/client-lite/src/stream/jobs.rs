@@ -85,15 +85,14 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// `InvalidArgument` if the time is over 366 days ahead or the message has a delay,
-    /// `PreconditionFailed` before cluster format 6; otherwise as [`Stream::publish`].
+    /// `InvalidArgument` if the time is over 366 days ahead or the message has a delay;
+    /// otherwise as [`Stream::publish`].
     pub async fn publish_job_at(
         &self,
         message: NewMessage,
         time: SystemTime,
     ) -> Result<PublishedJob, Failure> {
         check_no_delay(&message)?;
-        self.require_queued_jobs().await?;
         self.publish_one_job(&message, Some(timestamp(time))).await
     }
 
@@ -114,7 +113,7 @@ impl Stream {
     ///
     /// # Errors
     /// `NotFound` if the stream or the consumer does not exist, or if `from` is of another stream.
-    /// `InvalidArgument` unless `limit` is 1 to 1,000, `PreconditionFailed` for a consumer of JetStream or before cluster format 6;
+    /// `InvalidArgument` unless `limit` is 1 to 1,000, `PreconditionFailed` for a consumer of JetStream;
     /// otherwise as [`Keyspace::get`](crate::Keyspace::get).
     pub async fn list_jobs(
         &self,
@@ -128,7 +127,7 @@ impl Stream {
             let text = format!("limit is {limit} jobs, 1 to {JOBS_PER_PAGE_MAX} are allowed");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        self.require_feature(from.map_or(Feature::QueuedJobs, QueuedJobId::feature)).await?;
+        self.require_stream_ids(from).await?;
         let list = |it: Self, record: Option<Partitions>| async move {
             it.list_page(consumer, state, (from, limit), record.as_ref()).await
         };
@@ -188,7 +187,6 @@ impl Stream {
     /// As [`Stream::list_jobs`].
     pub async fn count_jobs(&self, consumer: impl Into<Bytes>) -> Result<QueuedJobCounts, Failure> {
         let consumer: &Bytes = &consumer.into();
-        self.require_queued_jobs().await?;
         self.routed(|record| async move {
             let parts = self.parts(record.as_ref());
             let all = try_join_all(parts.iter().map(|it| it.count_own_jobs(consumer))).await?;
@@ -207,7 +205,7 @@ impl Stream {
     ///
     /// # Errors
     /// `NotFound` if the stream never had the job, as after a restore; `PreconditionFailed` if it is not a work stream, if
-    /// it has JetStream's options or consumers, or before cluster format 6; otherwise as
+    /// it has JetStream's options or consumers; otherwise as
     /// [`Keyspace::put`](crate::Keyspace::put).
     pub async fn cancel_job(&self, job: QueuedJobId) -> Result<JobOutcome, Failure> {
         self.change_job(job, QueueOp::Cancel).await
@@ -320,7 +318,7 @@ impl Stream {
         job: QueuedJobId,
         op: fn(QueuedJobId) -> QueueOp,
     ) -> Result<JobOutcome, Failure> {
-        self.require_feature(job.feature()).await?;
+        self.require_stream_ids(Some(job)).await?;
         self.keyspace.inner().check_cluster_of(&self.name, job)?;
         let change = |stream: Self, record: Option<Partitions>| async move {
             let (part, own) = stream.locate_job(job, record.as_ref())?;
@@ -351,11 +349,10 @@ impl Stream {
             Some(_) => job.of_another_stream(&self.name).message,
             None => format!("stream {} never had job {job}", self.name.escape_ascii()),
         };
-        Failure { message, ..failure }
+        failure.with_message(message)
     }
 
     async fn purge_parts(&self, from: QueuedJobId) -> Result<u64, Failure> {
-        self.require_queued_jobs().await?;
         let purge = |stream: Self, record: Option<Partitions>| async move {
             let parts = stream.parts(record.as_ref());
             each(join_all(parts.iter().map(|it| it.purge_own(from))).await)
@@ -378,7 +375,7 @@ impl Stream {
                 Err(failure) if total == 0 => return Err(failure),
                 Err(failure) => {
                     let message = format!("{}; {total} jobs were removed", failure.message);
-                    return Err(Failure { message, ..failure.with_happened(Happened::Maybe) });
+                    return Err(failure.with_happened(Happened::Maybe).with_message(message));
                 }
             }
         }
@@ -425,8 +422,11 @@ impl Stream {
         Ok((part.unwrap_or_else(|| self.clone()), own))
     }
 
-    async fn require_queued_jobs(&self) -> Result<(), Failure> {
-        self.require_feature(Feature::QueuedJobs).await
+    async fn require_stream_ids(&self, job: Option<QueuedJobId>) -> Result<(), Failure> {
+        match job.and_then(|it| it.stream_id) {
+            Some(_) => self.require_feature(Feature::StreamIds).await,
+            None => Ok(()),
+        }
     }
 }
 

@@ -57,8 +57,6 @@ pub(super) struct Membership {
     pub(super) consumer: Bytes,
     pub(super) session: Arc<LockSession>,
     pub(super) worker: Worker,
-    /// False before cluster format 4.
-    pub(super) reports: bool,
     progress: Mutex<Progress>,
     fetched: Notify,
     has_ended: watch::Sender<bool>,
@@ -94,7 +92,6 @@ impl Membership {
         (stream, consumer): (Stream, Bytes),
         session: Arc<LockSession>,
         worker: Worker,
-        reports: bool,
     ) -> Self {
         let (progress, fetched, has_ended, is_rate_limited) = Default::default();
         Self {
@@ -102,7 +99,6 @@ impl Membership {
             consumer,
             session,
             worker,
-            reports,
             progress,
             fetched,
             has_ended,
@@ -172,7 +168,7 @@ impl Membership {
     /// Sends the reports that become due, until one is refused.
     pub(super) async fn send_reports(&self, away_since: &AwaySince) -> Failure {
         loop {
-            while !(self.reports && self.progress().needs_tick()) {
+            while !self.progress().needs_tick() {
                 self.fetched.notified().await;
             }
             sleep(REPORT_INTERVAL).await;
@@ -186,22 +182,20 @@ impl Membership {
 
     /// Reports at once which messages the program has. A refusal also reaches the worker's task.
     pub(super) async fn report_started(self: Arc<Self>) {
-        if self.reports {
-            let report = self.progress().report_started();
-            let _ = self.send(report).await;
-        }
+        let report = self.progress().report_started();
+        let _ = self.send(report).await;
     }
 
     /// Reports a delivery that counts against a rate. Its period begins with the report.
     pub(super) fn report_rate_limited(self: &Arc<Self>) {
-        self.is_rate_limited.store(self.reports, Ordering::Relaxed);
+        self.is_rate_limited.store(true, Ordering::Relaxed);
         tokio::spawn(Arc::clone(self).report_started());
     }
 
     /// Whether a delivery with so many reservations may have stopped counting against the rate (STREAM-17).
     pub(super) fn may_have_lapsed(&self, reservations: u32) -> bool {
         let valid_for = reservation_valid_for(reservations);
-        self.reports && self.reserved_at().is_none_or(|at| at.elapsed() >= valid_for)
+        self.reserved_at().is_none_or(|at| at.elapsed() >= valid_for)
     }
 
     fn reserved_at(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -250,7 +244,7 @@ impl Membership {
     }
 
     fn last_commands(&self, has_crashed: bool) -> Vec<StreamOp> {
-        if has_crashed && self.reports {
+        if has_crashed {
             return vec![self.op(self.progress().report(WorkerState::Crashed))];
         }
         // What is unreported when the worker leaves does not count against the rate.

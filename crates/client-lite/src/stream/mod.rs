@@ -25,12 +25,12 @@ mod subjects;
 mod suspects;
 mod turns;
 
-use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX, YEAR_MS, check_delay};
+use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX, check_delay};
 use atoll_api::{
     Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
     StreamStatus, StreamUpdate, dead_letters_of, stream_home,
 };
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
+use atoll_base::{Code, Failure, Happened, KeyspaceId};
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -209,7 +209,7 @@ impl Stream {
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist, `InvalidArgument` for a limit that its kind does
-    /// not have, `PreconditionFailed` before cluster format 3; otherwise as [`Keyspace::put`].
+    /// not have; otherwise as [`Keyspace::put`].
     pub async fn update(&self, update: StreamUpdate) -> Result<(), Failure> {
         self.routed(|record| async move {
             let parts = self.parts(record.as_ref());
@@ -234,7 +234,7 @@ impl Stream {
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist, `Overloaded` when it is full, `PreconditionFailed`
-    /// when a worker has the next dead letter or before cluster format 3; otherwise as
+    /// when a worker has the next dead letter; otherwise as
     /// [`Keyspace::put`]. The message says how many were moved before.
     pub async fn redrive(&self, limit: Option<u64>) -> Result<u64, Failure> {
         let redrive = |stream: Self, record: Option<Partitions>| async move {
@@ -250,7 +250,7 @@ impl Stream {
                         }
                         let message =
                             format!("{}; {moved} dead letters were moved", failure.message);
-                        return Err(Failure { message, ..failure });
+                        return Err(failure.with_message(message));
                     }
                 }
             }
@@ -414,18 +414,7 @@ impl Stream {
             return Err(Failure::new(Code::TooLarge, text));
         }
         message.check_key()?;
-        let check = |limit| check_delay("message has a delay", message.delay_ms, limit);
-        let Err(mut refusal) = check(YEAR_MS) else { return Ok(()) };
-        // Waiting for the catalog here would let a later call on the same key overtake this one.
-        let map = self.keyspace.inner().map.load();
-        let lack = map.catalog.format().require_feature(Feature::LongDelays).err();
-        let Some(lack) = lack.filter(|_| map.catalog.cluster().is_some()) else {
-            return check(DELAY_MS_MAX);
-        };
-        if check(DELAY_MS_MAX).is_ok() {
-            refusal.message = format!("{}; {}", refusal.message, lack.message);
-        }
-        Err(refusal)
+        check_delay("message has a delay", message.delay_ms, DELAY_MS_MAX)
     }
 
     /// The routing key of the stream.

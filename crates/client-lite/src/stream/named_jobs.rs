@@ -7,7 +7,7 @@ use atoll_api::queue_op::{NamedPublish, QueueOp, QueueReply};
 use atoll_api::queued_job::{JobOutcome, QueuedJobId};
 use atoll_api::refusal::keyspace_over_quota;
 use atoll_api::{NewMessage, Op, Reply, StreamOp, StreamReply, StreamStep, TxnStep};
-use atoll_base::{Code, Failure, Feature, Happened, Retry};
+use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_cluster::catalog::partitions::{Partitions, partition_of_name};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -79,8 +79,8 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// `PreconditionFailed` if it is not a work stream, if it has JetStream's options or consumers, or
-    /// before cluster format 7; `InvalidArgument` for a name or a key that [`NamedJob::new`] does not
+    /// `PreconditionFailed` if it is not a work stream, or has JetStream's options or consumers;
+    /// `InvalidArgument` for a name or a key that [`NamedJob::new`] does not
     /// allow; otherwise as [`Stream::publish_job_at`].
     pub async fn publish_named_job(&self, job: NamedJob) -> Result<PublishedJob, Failure> {
         self.publish_named_op(*job.0).await
@@ -172,7 +172,6 @@ impl Stream {
         &self,
         mut job: NamedPublish,
     ) -> Result<(Self, PublishedJob), Failure> {
-        self.require_feature(Feature::NamedJobs).await?;
         let first = self.append_named(&job).await;
         job.may_grow = false;
         retry_at_byte_quota(first, |it| it.as_mut().err(), || Some(self.append_named(&job))).await
@@ -194,7 +193,6 @@ impl Stream {
     }
 
     async fn remove_named(&self, name: &Bytes) -> Result<(Self, JobOutcome), Failure> {
-        self.require_feature(Feature::NamedJobs).await?;
         self.routed_in_one_keyspace(|stream, record| async move {
             let (part, partition, op) = stream.cancel_op(name, record.as_ref())?;
             cancelled(part.reply_to(op).await?, partition)

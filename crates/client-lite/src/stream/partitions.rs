@@ -11,7 +11,7 @@ use atoll_api::stream_op::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{
     Appended, ConsumerInfo, NewMessage, StreamStatus, dead_letters_of, is_dead_letters,
 };
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
+use atoll_base::{Code, Failure, Happened, KeyspaceId};
 use atoll_client_connection::ids::random;
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::catalog::partitions::{Partitions, partition_of};
@@ -32,9 +32,6 @@ const LISTS_AT_ONCE: usize = 64;
 impl Keyspace {
     /// The names of the partitioned streams that the caller may read, and of their dead letters.
     pub(super) async fn partitioned_streams(&self) -> Result<Vec<Bytes>, Failure> {
-        if !self.inner().map.load().catalog.format().has(Feature::PartitionedStreams) {
-            return Ok(Vec::new());
-        }
         let id = self.id().await?;
         if let Err(failure) = self.confirm_records(id).await {
             tracing::debug!(%failure, "the records of streams were not read");
@@ -228,7 +225,7 @@ impl Stream {
     async fn confirm(&self) -> Result<(), Failure> {
         let (parent, inner) = (self.keyspace.id().await?, self.keyspace.inner());
         let is_partition = inner.map.load().catalog.stream_in(&self.keyspace.name).is_some();
-        if is_partition || !inner.map.load().catalog.format().has(Feature::PartitionedStreams) {
+        if is_partition {
             return Ok(());
         }
         let system = self.keyspace.client.keyspace("system").with_timeout(CONFIRM_TIMEOUT);
@@ -302,7 +299,7 @@ pub(super) fn each<T>(results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failur
             return failure;
         }
         let message = format!("{}; {done} of {all} partitions succeeded", failure.message);
-        Failure { message, ..failure.with_happened(Happened::Maybe) }
+        failure.with_happened(Happened::Maybe).with_message(message)
     })
 }
 

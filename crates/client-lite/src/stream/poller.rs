@@ -30,7 +30,6 @@ pub(super) struct Received {
     /// The partition; 0 without partitions.
     pub(super) at: u32,
     pub(super) membership: Arc<Membership>,
-    pub(super) received_at: Instant,
     /// The bytes of its response.
     _bytes: Arc<(OwnedSemaphorePermit, HeldBytes)>,
 }
@@ -153,8 +152,8 @@ impl Poller {
     async fn poll(&self, membership: &Arc<Membership>) -> Option<Failure> {
         let stream = &self.builder.stream;
         let mut after = Token(0);
-        // The bytes for a response that was dropped; its last token, and when it came.
-        let (mut reserved, mut dropped) = (None, None);
+        // The bytes for a response that was dropped.
+        let mut reserved = None;
         loop {
             // Idle workers may have taken the messages of a dropped response.
             membership.progress().fetched = after;
@@ -177,41 +176,29 @@ impl Poller {
                 }
                 Err(failure) => return Some(failure),
             };
-            if self.builder.no_hold.is_some() && all.iter().any(|it| it.hold_ms > 0) {
-                // Another worker has set it.
-                return self.builder.no_hold.clone();
-            }
             let Some(last) = all.last().map(|it| it.token) else {
                 // The shard also ends a poll early when the consumer is paused or over a limit.
                 membership.progress().offer_waiting();
                 continue;
             };
             membership.on_fetched(last);
-            let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
+            let cost = all.iter().map(|it| it.message.cost()).sum::<u64>();
             let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;
             let has_room = own.is_some() || self.memory.has_room(cost as usize, Fetch::Ahead);
             let own = own.and_then(|(mut permit, _)| permit.split(cost as usize));
             let free = || Arc::clone(&self.bytes).try_acquire_many_owned(cost).ok();
             let Some(permit) = own.or_else(free).filter(|_| has_room) else {
                 drop(all);
-                dropped = dropped.filter(|(token, _)| *token > after).or(Some((last, now)));
                 let wanted = Arc::clone(&self.bytes).acquire_many_owned(cost.max(RESPONSE_BYTES));
                 reserved = Some((wanted.await.ok()?, self.memory.reserve(cost as usize).await));
                 continue;
             };
             let bytes = Arc::new((permit, self.memory.hold(cost as usize)));
-            for mut given in all {
+            for given in all {
                 after = given.token;
-                // Older nodes send neither of the two.
-                given.by_key |= self.builder.by_key;
-                if given.hold_ms == 0 {
-                    given.hold_ms = self.builder.hold_ms().unwrap_or(0);
-                }
-                // Without reports, the hold has been running since the first response.
-                let received_at = dropped.filter(|it| after <= it.0).map_or(now, |it| it.1);
                 let (at, membership, _bytes) =
                     (self.at, Arc::clone(membership), Arc::clone(&bytes));
-                let item = Received { given, at, membership, received_at, _bytes };
+                let item = Received { given, at, membership, _bytes };
                 if self.sender.send(Ok(item)).await.is_err() {
                     return None;
                 }

@@ -1,4 +1,4 @@
-//! The calls on which the server builds JetStream's API. They need cluster format 3, and may change
+//! The calls on which the server builds JetStream's API. They may change
 //! in any release.
 
 use atoll_api::pull_query::{PullQuery, PullResponse};
@@ -109,7 +109,7 @@ impl Stream {
     }
 
     /// Reads up to `limit` of the messages in `offsets` that are the last of their subject before
-    /// its end. Needs cluster format 6.
+    /// its end.
     ///
     /// # Errors
     /// `TooLarge` if the filters match over [`LAST_OF_EACH_MAX`] subjects; otherwise as
@@ -190,7 +190,7 @@ impl Stream {
     }
 
     /// Returns the milliseconds until [`PullOp::Report`] has a message of a consumer; `None` if no
-    /// unreported message has had its last delivery. Needs cluster format 4.
+    /// unreported message has had its last delivery.
     ///
     /// # Errors
     /// As [`Stream::scan`].
@@ -201,7 +201,7 @@ impl Stream {
         }
     }
 
-    /// Returns when a consumer was last used. Needs cluster format 7.
+    /// Returns when a consumer was last used.
     ///
     /// # Errors
     /// As [`Stream::scan`].
@@ -214,7 +214,7 @@ impl Stream {
     }
 
     /// Counts the selected messages from an offset on, one page of the index by subject at a time.
-    /// Returns `None` if only scans can count them. Needs cluster format 7.
+    /// Returns `None` if only scans can count them.
     ///
     /// # Errors
     /// As [`Stream::scan`].

@@ -1,12 +1,12 @@
 //! Subjects whose messages are appended to a stream.
 //!
-//! They are records of the catalog, which users can't write. So from cluster format 4 on, a node
+//! They are records of the catalog, which users can't write. So a node
 //! changes them after it has checked the caller's permissions on the stream and on the subjects.
 
 use std::time::Duration;
 
 use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::link::Connector as _;
 use atoll_cluster::catalog::StreamName;
@@ -125,10 +125,7 @@ impl Stream {
         if !is_changed && patterns.is_empty() {
             return Ok(());
         }
-        if is_changed
-            && map.catalog.format().has(Feature::UserStreamSubjects)
-            && self.send_subjects(patterns).await?
-        {
+        if is_changed && self.send_subjects(patterns).await? {
             // So that `subjects` has the change. After a failure, the catalog's watch brings it.
             let _ = inner.newest_map(deadline).await;
             return Ok(());
@@ -166,8 +163,7 @@ impl Stream {
     ) -> Result<(), Failure> {
         let plan = |catalog: &Catalog| {
             let compares = check(catalog)?;
-            let step =
-                catalog.stream_subjects().plan(&self.full_name(), patterns, catalog.format())?;
+            let step = catalog.stream_subjects().plan(&self.full_name(), patterns)?;
             Ok(step.map(|step| TxnOp { compares, then: vec![step], ..TxnOp::default() }))
         };
         self.keyspace.client.change_if_needed(plan, self.keyspace.deadline()).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::{
     Command, CommandId, Guard, GuardedOp, Op, PartKey, Refused, Reply, StreamStep, TxnStep,
 };
-use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
+use atoll_base::{Code, Failure, Happened, Retry, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
@@ -190,17 +190,12 @@ impl Inner {
             call = call.ending_on(Code::Conflict);
         }
         let body = |_: &_| RequestBody::Command(Command::anonymous(op.clone()));
-        loop {
-            match self.run(&mut call, Where::Part(key), deadline, body).await {
-                Ok((shard, response)) => return done(shard, response),
-                Err(it) if !is_lost_in_move(&it) => return Ok(Outcome::of_failure(it, call.place)),
-                // Such a cluster has neither splits nor outcome queries.
-                Err(_)
-                    if !self.map.load().catalog.format().has(Feature::CrossShardTransactions) => {}
-                Err(_) => {
-                    let reply = self.recorded_reply(id.into(), key, deadline).await?;
-                    return done(shard, ResponseBody::Command(reply.ok_or_else(moved)?));
-                }
+        match self.run(&mut call, Where::Part(key), deadline, body).await {
+            Ok((shard, response)) => done(shard, response),
+            Err(it) if !is_lost_in_move(&it) => Ok(Outcome::of_failure(it, call.place)),
+            Err(_) => {
+                let reply = self.recorded_reply(id.into(), key, deadline).await?;
+                done(shard, ResponseBody::Command(reply.ok_or_else(moved)?))
             }
         }
     }

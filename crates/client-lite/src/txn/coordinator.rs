@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::Unsettled;
-use atoll_base::{Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
@@ -47,13 +47,12 @@ impl Inner {
         let (open, request) = (Open::new(self), once.map(|(id, _)| id));
         let commit = Box::pin(async move {
             let (inner, anchor) = (&open.inner, parts[0].key.clone());
-            let format = inner.map.load().catalog.format();
-            let mut coordinator = Coordinator::commit(id_guard.id, parts).in_format(format);
+            let mut coordinator = Coordinator::commit(id_guard.id, parts);
             if let Some(request) = request {
                 coordinator = coordinator.once(request, selected.unwrap_or(true));
             }
             if stores_results {
-                coordinator = coordinator.storing_results(format);
+                coordinator = coordinator.storing_results(inner.map.load().catalog.format());
             }
             if let Some(outcome) = inner.coordinate(&mut coordinator, deadline).await {
                 // The caller may have been cancelled.
@@ -139,11 +138,10 @@ impl Client {
     pub(crate) fn await_resolved<'a>(&'a self, keyspaces: &'a [&'a str]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
-            let is_current = self.inner().newest_map(deadline).await.is_ok();
-            let map = self.inner().map.load_full();
-            if !is_current || !map.catalog.format().has(Feature::CrossShardTransactions) {
+            if self.inner().newest_map(deadline).await.is_err() {
                 return;
             }
+            let map = self.inner().map.load_full();
             let all = map.catalog.keyspaces().map(|it| it.name.as_str());
             let is_meant = |name: &&str| {
                 let parent = map.catalog.stream_in(name).map(|(parent, _)| parent);

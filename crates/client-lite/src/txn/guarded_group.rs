@@ -136,7 +136,7 @@ fn result_of(write: &Op, outcome: Outcome) -> Result<Reply, Failure> {
         Outcome::Done { revision, succeeded, results, .. } => {
             reply_to(op, revision, succeeded, results)
         }
-        Outcome::Repeat(failure) => Err(Failure { retry: Retry::Now, ..failure }),
+        Outcome::Repeat(failure) => Err(failure.with_retry(Retry::Now)),
         Outcome::Failed(failure, _) => Err(failure),
     }
 }

@@ -5,11 +5,10 @@
 //! plain command has.
 
 use atoll_api::increment::Increment;
-use atoll_api::refusal::remove_ticket;
 use atoll_api::{
     Command, CommandId, GuardedOp, Op, PartKey, Refused, Reply, TxnOp, TxnResult, TxnStep,
 };
-use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId, Revision};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Plan, outcome_query};
@@ -103,7 +102,6 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<Reply, Refused> {
         let inner = self.inner();
-        inner.require_feature(Feature::CommitOnce, deadline).await?;
         // The anchor has the results without their nesting.
         let mut steps = plan.then.iter().chain(&plan.otherwise);
         let stores_results = steps.all(|(_, step)| step.nested().is_none());
@@ -123,7 +121,7 @@ impl Keyspace {
 
 /// Only the failure of a call that asks for a transaction has a ticket.
 fn without_ticket(Refused(mut failure, _): Refused) -> Failure {
-    remove_ticket(&mut failure);
+    failure.remove_ticket();
     failure
 }
 

@@ -15,8 +15,7 @@ use crate::rpc::key_order::{Access, Turn};
 
 impl Keyspace {
     /// Adds to the decimal number that is a key's value, and returns the new number. A missing key
-    /// counts as 0. The shard does the addition, so concurrent callers never conflict. Needs cluster
-    /// format 5.
+    /// counts as 0. The shard does the addition, so concurrent callers never conflict.
     ///
     /// # Errors
     /// `PreconditionFailed` if the value is no whole number or the sum does not fit an `i64`;
@@ -79,7 +78,7 @@ impl Keyspace {
 
 impl Txn {
     /// Adds an increment. If it is refused, so is the transaction. Its result is that of a read of
-    /// the key: see [`Increment::number_in`]. Needs cluster format 5.
+    /// the key: see [`Increment::number_in`].
     #[must_use]
     pub fn increment(self, increment: Increment) -> Self {
         self.step(TxnStep::Increment(increment))

@@ -130,16 +130,15 @@ impl Keyspace {
     #[doc(hidden)]
     pub async fn carry_out_txn(
         &self,
-        mut op: TxnOp,
+        op: TxnOp,
         id: Option<(CommandId, Bytes)>,
     ) -> Result<Reply, Refused> {
         let Some((id, key)) = id else {
             let TxnResponse { revision, succeeded, results, .. } = self.decide(op).await?;
             return Ok(Reply::Txn { revision, succeeded, results });
         };
-        for step in op.then.iter_mut().chain(&mut op.otherwise) {
+        for step in op.then.iter().chain(&op.otherwise) {
             self.inner().check_cluster_of_cancels(step)?;
-            self.inner().drop_unsupported_reasons(step);
         }
         let has_names =
             op.own_steps().filter_map(TxnStep::on_stream).any(|it| it.job_name().is_some());
@@ -221,7 +220,7 @@ impl Txn {
         self.step(TxnStep::put(key, value))
     }
 
-    /// Adds a put of a key that is deleted after `ttl`. Needs cluster format 5.
+    /// Adds a put of a key that is deleted after `ttl`.
     #[must_use]
     pub fn put_with_ttl(
         self,
@@ -274,8 +273,7 @@ impl Txn {
         self.step(TxnStep::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
-    /// As [`Txn::publish`], for a message that is due at `time` and has no delay. Needs
-    /// cluster format 6.
+    /// As [`Txn::publish`], for a message that is due at `time` and has no delay.
     #[must_use]
     pub fn publish_at(
         self,
@@ -289,7 +287,7 @@ impl Txn {
 
     /// Adds a step that cancels a job, as [`Stream::cancel_job`](crate::Stream::cancel_job) does. Its
     /// result is a [`TxnResult::Delete`] of one job. If it comes too late, the count is 0, and the other
-    /// steps still apply. Needs cluster format 6.
+    /// steps still apply.
     #[must_use]
     pub fn cancel_job(self, stream: impl Into<Bytes>, job: QueuedJobId) -> Self {
         self.step(TxnStep::Stream(StreamStep::Cancel { stream: stream.into(), job }))
@@ -297,14 +295,13 @@ impl Txn {
 
     /// Adds a step that publishes a named job, as
     /// [`Stream::publish_named_job`](crate::Stream::publish_named_job) does. Its result is that of
-    /// [`Txn::publish`]. A transaction may use each name of a stream once. Needs cluster format 7.
+    /// [`Txn::publish`]. A transaction may use each name of a stream once.
     #[must_use]
     pub fn publish_named_job(self, stream: impl Into<Bytes>, job: NamedJob) -> Self {
         self.step(TxnStep::Stream(job.into_step(stream.into())))
     }
 
-    /// As [`Txn::cancel_job`], for the waiting jobs of a name. The result counts them. Needs cluster
-    /// format 7.
+    /// As [`Txn::cancel_job`], for the waiting jobs of a name. The result counts them.
     #[must_use]
     pub fn cancel_named_job(self, stream: impl Into<Bytes>, name: impl Into<Bytes>) -> Self {
         self.step(TxnStep::Stream(StreamStep::CancelNamed {
@@ -321,14 +318,14 @@ impl Txn {
     }
 
     /// Adds a step that makes a message a dead letter, as [`Delivery::reject`] does. It fails like
-    /// [`Txn::ack`]. Needs cluster format 7.
+    /// [`Txn::ack`].
     #[must_use]
     pub fn reject(self, delivery: &Delivery, reason: &str) -> Self {
         self.finish(delivery, StreamStep::reject(delivery.own_id(), reason))
     }
 
     /// Adds a step that gives a message back for `delay`, as [`Delivery::postpone`] does. It fails
-    /// like [`Txn::ack`]. Needs cluster format 7.
+    /// like [`Txn::ack`].
     #[must_use]
     pub fn postpone(self, delivery: &Delivery, delay: Duration) -> Self {
         self.settle(delivery, postpone_step(delivery, Expiry::After(millis(delay))))
@@ -351,7 +348,7 @@ impl Txn {
     }
 
     /// Adds a step that gives a message back until `pause` is over, as [`Delivery::nak`] does. It
-    /// fails like [`Txn::ack`]. Needs cluster format 5.
+    /// fails like [`Txn::ack`].
     #[must_use]
     pub fn nak(self, delivery: &Delivery, pause: Option<Duration>) -> Self {
         self.nak_with_reason(delivery, pause, "")

@@ -75,7 +75,9 @@ impl Keyspace {
         // Only the anchor can say that the id had no effect. Asking it would abort the id, which a
         // passing failure is no reason for.
         if is_refusal && failure.retry != Retry::Never {
-            return Err(ticket.attach(Failure::new(Code::Indeterminate, failure.message)).into());
+            let reason = failure.reason().to_vec();
+            let unknown = Failure::new(Code::Indeterminate, failure.message).with_reason(reason);
+            return Err(ticket.attach(unknown).into());
         }
         let failure = match recorded.await {
             Ok(Some(outcome)) => return Ok(outcome),
@@ -174,5 +176,5 @@ impl Inner {
 
 fn aborted() -> Failure {
     let text = "the transaction had no effect and never will under this id: send it with a new one";
-    Failure { retry: Retry::Never, ..Failure::new(Code::Conflict, text) }
+    Failure::new(Code::Conflict, text).with_retry(Retry::Never)
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use atoll_api::{StreamReply, StreamStep, TxnResult, TxnStep};
-use atoll_base::{Failure, Feature, KeyspaceId};
+use atoll_api::{StreamReply, TxnResult};
+use atoll_base::{Failure, KeyspaceId};
 use atoll_client_connection::ids::random;
 use atoll_cluster::catalog::partitions::{PartitionedStreams, partition_of, partition_of_name};
 use atoll_cluster::txn::Plan;
@@ -49,8 +49,7 @@ impl ChosenPartitions {
 }
 
 impl Inner {
-    /// The plan with its steps sent to their partitions, and without reasons that the cluster's
-    /// format lacks.
+    /// The plan with its steps sent to their partitions.
     pub(super) fn route_stream_steps(
         &self,
         plan: &Plan,
@@ -68,7 +67,7 @@ impl Inner {
             })
         };
         let mut spread = SPREAD_MAX;
-        let (mut routed, partitions) = loop {
+        let (routed, partitions) = loop {
             let (routed, partitions) = to_partitions(plan, streams, spread)?;
             if spread == 1 || partitions.iter().flatten().count() <= 1 || fits(&routed) {
                 break (routed, partitions);
@@ -77,9 +76,6 @@ impl Inner {
         };
         if let Some(chosen) = chosen {
             *chosen.0.lock().unwrap_or_else(PoisonError::into_inner) = partitions;
-        }
-        for (_, step) in routed.then.iter_mut().chain(&mut routed.otherwise) {
-            self.drop_unsupported_reasons(step);
         }
         Ok(routed)
     }
@@ -96,20 +92,6 @@ impl Inner {
             }
         }
         Ok(())
-    }
-
-    /// Removes the reasons of naks at any depth, if the cluster's format has none.
-    pub(super) fn drop_unsupported_reasons(&self, step: &mut TxnStep) {
-        if let TxnStep::Txn(inner) = step {
-            for step in inner.then.iter_mut().chain(&mut inner.otherwise) {
-                self.drop_unsupported_reasons(step);
-            }
-        } else if let TxnStep::Stream(StreamStep::Fail { delivery, pause_ms, .. }) = step
-            && !self.map.load().catalog.format().has(Feature::JobErrors)
-        {
-            let nak = StreamStep::Nak { delivery: delivery.clone(), pause_ms: *pause_ms };
-            *step = TxnStep::Stream(nak);
-        }
     }
 }
 

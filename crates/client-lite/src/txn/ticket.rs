@@ -7,8 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
-use atoll_base::{ClientId, Code, Failure, Feature, Happened, KeyspaceId, Sequence};
+use atoll_api::{IntentReply, PartKey, Reply, TxnId};
+use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
 use atoll_client_connection::ids::CommandIdGuard;
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query};
 use tokio::time::Instant;
@@ -50,7 +50,7 @@ impl TxnTicket {
     /// The ticket in the failure of a transaction that may have happened.
     #[must_use]
     pub fn of(failure: &Failure) -> Option<Self> {
-        refusal::ticket(failure)?.parse().ok()
+        failure.ticket()?.parse().ok()
     }
 
     /// The key that locates the deciding shard. A query needs read or write permission for it.
@@ -61,15 +61,13 @@ impl TxnTicket {
 
     pub(crate) fn new(inner: &Inner, txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
         let user = inner.user_of_txn(anchor);
-        // Nodes of older formats can't parse a ticket with a time.
-        let has_time = inner.map.load().catalog.format().has(Feature::TicketTimes);
-        let issued_at = has_time.then(wall_seconds);
+        let issued_at = Some(wall_seconds());
         Self { txn, anchor: anchor.clone(), selected, issued_at, user }
     }
 
     /// Appends this ticket to a failure, instead of any other.
     pub(crate) fn attach(&self, mut failure: Failure) -> Failure {
-        refusal::set_ticket(&mut failure, self);
+        failure.set_ticket(self);
         failure
     }
 }
@@ -86,7 +84,7 @@ pub(crate) fn with_ticket(
         id_guard.retire();
         if let Outcome::Failed(failure, _) = &mut outcome {
             let ticket = TxnTicket::new(inner, id_guard.id.into(), anchor, selected);
-            refusal::set_ticket(failure, ticket);
+            failure.set_ticket(ticket);
         }
     }
     outcome
@@ -94,7 +92,7 @@ pub(crate) fn with_ticket(
 
 /// The failure of a transaction that writes nothing: its outcome does not matter.
 pub(crate) fn without_effect(mut failure: Failure) -> Failure {
-    refusal::remove_ticket(&mut failure);
+    failure.remove_ticket();
     failure.with_happened(Happened::No)
 }
 
@@ -103,11 +101,9 @@ impl fmt::Display for TxnTicket {
         let Self { txn: TxnId { client, sequence }, anchor, selected, issued_at, user } = self;
         let selected = selected.map_or(2, u8::from);
         write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
-        anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        f.write_str(&hex::encode(&anchor.key))?;
         issued_at.map_or(Ok(()), |time| write!(f, "-{time:x}"))?;
-        let Some(user) = user else { return Ok(()) };
-        f.write_str("-")?;
-        user.bytes().try_for_each(|byte| write!(f, "{byte:02x}"))
+        user.as_ref().map_or(Ok(()), |user| write!(f, "-{}", hex::encode(&**user)))
     }
 }
 
@@ -130,7 +126,9 @@ fn parse(text: &str) -> Option<TxnTicket> {
     let (issued_at, user) = match rest {
         [] => (None, None),
         [time] => (Some(number(time)?), None),
-        [time, user] => (Some(number(time)?), Some(String::from_utf8(parse_hex(user)?).ok()?)),
+        [time, user] => {
+            (Some(number(time)?), Some(String::from_utf8(hex::decode(user).ok()?).ok()?))
+        }
         _ => return None,
     };
     Some(TxnTicket {
@@ -140,7 +138,7 @@ fn parse(text: &str) -> Option<TxnTicket> {
         },
         anchor: PartKey {
             keyspace: KeyspaceId(number(keyspace)?.try_into().ok()?),
-            key: parse_hex(key)?.into(),
+            key: hex::decode(key).ok()?.into(),
         },
         selected: match selected {
             "0" => Some(false),
@@ -151,11 +149,6 @@ fn parse(text: &str) -> Option<TxnTicket> {
         issued_at,
         user: user.map(Arc::from),
     })
-}
-
-fn parse_hex(digits: &str) -> Option<Vec<u8>> {
-    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect()
 }
 
 fn wall_seconds() -> u64 {

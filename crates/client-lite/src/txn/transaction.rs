@@ -273,7 +273,7 @@ impl Transaction {
         self.buffer_put(keyspace, op, None);
     }
 
-    /// As [`Transaction::put`], for a key that is deleted after `ttl`. Needs cluster format 5.
+    /// As [`Transaction::put`], for a key that is deleted after `ttl`.
     pub fn put_with_ttl(
         &self,
         keyspace: &str,
@@ -338,7 +338,7 @@ impl Transaction {
     }
 
     /// As [`Transaction::publish_with_result`], for a message that is due at `time` and has no
-    /// delay. Needs cluster format 6.
+    /// delay.
     pub fn publish_at(
         &self,
         keyspace: &str,
@@ -352,7 +352,7 @@ impl Transaction {
 
     /// Cancels a job when the transaction is committed, as
     /// [`Stream::cancel_job`](crate::Stream::cancel_job) does. The transaction also commits if that
-    /// comes too late. Needs cluster format 6.
+    /// comes too late.
     pub fn cancel_job(
         &self,
         keyspace: &str,
@@ -364,7 +364,7 @@ impl Transaction {
 
     /// Publishes a named job when the transaction is committed, as
     /// [`Stream::publish_named_job`](crate::Stream::publish_named_job) does. A transaction may use
-    /// each name of a stream once. Needs cluster format 7.
+    /// each name of a stream once.
     pub fn publish_named_job(
         &self,
         keyspace: &str,
@@ -374,7 +374,7 @@ impl Transaction {
         self.add_publish(keyspace, job.into_step(stream.into()))
     }
 
-    /// As [`Transaction::cancel_job`], for the waiting jobs of a name. Needs cluster format 7.
+    /// As [`Transaction::cancel_job`], for the waiting jobs of a name.
     pub fn cancel_named_job(
         &self,
         keyspace: &str,
@@ -412,13 +412,13 @@ impl Transaction {
     }
 
     /// Makes a message a dead letter when the transaction is committed, as [`Delivery::reject`]
-    /// does. Fails like [`Transaction::ack`]. Needs cluster format 7.
+    /// does. Fails like [`Transaction::ack`].
     pub fn reject(&self, delivery: &Delivery, reason: &str) {
         self.finish(delivery, StreamStep::reject(delivery.own_id(), reason));
     }
 
     /// Gives a message back for `delay` when the transaction is committed, as
-    /// [`Delivery::postpone`] does. Fails like [`Transaction::ack`]. Needs cluster format 7.
+    /// [`Delivery::postpone`] does. Fails like [`Transaction::ack`].
     pub fn postpone(&self, delivery: &Delivery, delay: Duration) {
         self.settle(delivery, super::postpone_step(delivery, Expiry::After(millis(delay))));
     }
@@ -437,7 +437,7 @@ impl Transaction {
     }
 
     /// Fails a message when the transaction is committed: it comes again after `pause`, as
-    /// after [`Delivery::nak`]. Fails like [`Transaction::ack`]. Needs cluster format 5.
+    /// after [`Delivery::nak`]. Fails like [`Transaction::ack`].
     pub fn nak(&self, delivery: &Delivery, pause: Option<Duration>) {
         self.nak_with_reason(delivery, pause, "");
     }

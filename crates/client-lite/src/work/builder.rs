@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_base::{Code, Failure, Happened};
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -180,20 +180,10 @@ impl RunnerBuilder {
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `InvalidArgument` for an option outside its range, `PreconditionFailed` for several streams
-    /// before cluster format 4; otherwise as [`ConsumerBuilder::start`].
+    /// `InvalidArgument` for an option outside its range; otherwise as [`ConsumerBuilder::start`].
     pub async fn start(self) -> Result<Runner, Failure> {
         self.check()?;
-        // This also loads the catalog, by whose format the workers decide how far to fetch ahead.
-        let deadline = self.client.default_deadline();
-        if let Err(lack) =
-            self.client.inner().require_feature(Feature::WorkerReports, deadline).await
-            && (self.streams.len() > 1 || lack.code != Code::PreconditionFailed)
-        {
-            let streams = if self.streams.len() > 1 { " of several streams" } else { "" };
-            let message = format!("runner{streams} refused: {}", lack.message);
-            return Err(Failure { message, ..lack });
-        }
+        self.client.ready().await?;
         let client_closed = self.client.register_worker();
         let isolation = Isolation::for_runner(self.ttl, self.tries);
         let mut queues = Vec::new();
@@ -230,8 +220,7 @@ impl RunnerBuilder {
     fn worker(&self, stream: &Stream) -> ConsumerBuilder {
         // A new consumer of a plain stream would otherwise skip the jobs that wait.
         let worker = stream.consumer(self.consumer.clone()).from(1).ttl(self.ttl);
-        // Without reports, a job that waits for a slot would use up its hold and fail with a crash.
-        let ahead = if worker.may_report() { self.concurrency.max(READ_AHEAD_MIN) } else { 0 };
+        let ahead = self.concurrency.max(READ_AHEAD_MIN);
         let mut worker = worker.prefetch(PREFETCH_MAX.min(self.concurrency + ahead));
         if self.by_key {
             worker = worker.by_key();

@@ -14,15 +14,14 @@ const OUTER_CHARACTERS_MAX: usize = 300;
 /// Any error of a handler. It fails the job, unless it is a [`NeverRetry`] or a [`RetryLater`].
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
-/// The error with which a handler makes its job a dead letter at once. Needs cluster format 7.
+/// The error with which a handler makes its job a dead letter at once.
 #[derive(Debug)]
 pub struct NeverRetry {
     reason: String,
     cause: Option<HandlerError>,
 }
 
-/// The error with which a handler has its job come again, without using a try. Needs cluster
-/// format 7.
+/// The error with which a handler has its job come again, without using a try.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryLater(pub(super) Due);
 

@@ -12,7 +12,7 @@ use super::list::list;
 /// From this backlog on, a lane admits 32 MiB a second or less.
 const BACKLOG_PERCENT_WARNED: u32 = 25;
 
-/// The reports of the nodes that responded. Builds before format 4 give none.
+/// The reports of the nodes that responded.
 pub(super) struct Links(pub(super) BTreeMap<NodeId, NodeHealth>);
 
 impl Links {

@@ -18,11 +18,11 @@ mod sites;
 
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature, ShardId};
+use atoll_base::{Failure, ShardId};
 use atoll_client_lite::{Client, ClusterStatus, by_keyspace};
 use atoll_cluster::scrub::ScrubRequest;
-use atoll_cluster::usage::{ClusterUsage, LaneUsage};
-use atoll_cluster::{Catalog, RequestBody, ResponseBody};
+use atoll_cluster::usage::ClusterUsage;
+use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_text::finding::{Finding, Level};
 use futures_util::future::join_all;
 
@@ -39,8 +39,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
     client.ready().await?;
     let catalog = client.catalog();
-    let (status, links, lanes) =
-        tokio::join!(client.cluster_status(), links(client), lanes(client, &catalog));
+    let (status, links, lanes) = tokio::join!(
+        client.cluster_status(),
+        links(client),
+        client.lane_usage(ScrubRequest::Usage)
+    );
+    // Other checks report the nodes that don't respond.
+    let lanes = lanes.unwrap_or_default();
     let measured = ClusterUsage::new(&catalog, &lanes);
     let usage = by_keyspace(&catalog, &measured);
     let status = status?;
@@ -88,14 +93,6 @@ pub async fn name_queues(client: &Client, findings: &mut Vec<Finding>) {
         let is_named = |old: &Finding| named.iter().any(|it| it.keyspace == old.keyspace);
         findings.retain(|it| it.check != queues::CHECK || !is_named(it));
         findings.extend(named);
-    }
-}
-
-/// The usage of the nodes that respond. Other checks report those that don't.
-async fn lanes(client: &Client, catalog: &Catalog) -> Vec<LaneUsage> {
-    match catalog.format().has(Feature::KeyspaceUsage) {
-        true => client.lane_usage(ScrubRequest::Usage).await.unwrap_or_default(),
-        false => Vec::new(),
     }
 }
 

@@ -139,7 +139,7 @@ mod tests {
         let new_node = NodeInfo {
             version: "0.5.0".to_owned(),
             format_max: ClusterFormat::NEWEST,
-            format: ClusterFormat::FIRST,
+            format: ClusterFormat::OLDEST,
             uptime: std::time::Duration::ZERO,
             clock_offset_ms: None,
             disk_used_bytes: 0,
@@ -148,7 +148,7 @@ mod tests {
         };
         let level = |format| check_versions(&[(NodeId(1), &new_node)], format).unwrap().level;
         assert_eq!(level(ClusterFormat::NEWEST), Level::Ok);
-        assert_eq!(level(ClusterFormat::FIRST), Level::Warn);
+        assert_eq!(level(ClusterFormat::OLDEST), Level::Warn);
     }
 
     #[test]

@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use crate::fake::{Fake, Fault};
 use atoll_api::{Command, CommandId, Op};
-use atoll_base::{ClientId, Sequence};
+use atoll_base::{ClientId, ClusterFormat, Sequence};
 use atoll_client::{
     Bytes, Code, Copies, EventKind, Failure, Happened, Keys, Keyspace, KeyspaceSpec, NewMessage,
     Options, Previous, Protocol, PutOp, ReadOptions, Revision, ShardId, when,
 };
 use atoll_cluster::RequestBody;
-use atoll_cluster::catalog::{ClusterRecord, Record};
 
 fn short() -> Options {
     Options { timeout: Duration::from_secs(5), ..Options::default() }
@@ -518,29 +517,34 @@ async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
     }
 }
 
-/// Before format 3 the caller takes the steps, and nothing is recorded.
+#[tokio::test(start_paused = true)]
+async fn cluster_of_an_earlier_release_is_refused_at_once() {
+    let fake = Fake::new(3);
+    fake.set_format(ClusterFormat::OLDEST.0 - 1);
+    let began = tokio::time::Instant::now();
+    let refusal = fake.builder(1).connect().await.map(drop).unwrap_err();
+    assert_eq!(refusal.code, Code::Unsupported);
+    assert!(refusal.message.contains("upgrade the cluster"), "{refusal}");
+    assert!(began.elapsed() < Duration::from_secs(1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn failed_merge_leaves_no_pin() {
-    for (format, records) in [(2, 0), (3, 1)] {
-        let fake = Fake::new(4);
-        let client = split(&fake).await;
-        let cluster = ClusterRecord { format, ..client.catalog().cluster().unwrap().clone() };
-        let record = Record::Cluster(cluster);
-        client.keyspace("system").put(record.key().to_bytes(), record.encode()).await.unwrap();
-        let right = client.keyspace("split").put("m", "1").await.unwrap().shard;
-        let before = client.catalog();
-        // The fake's replicas never report that they are closed.
-        let failure = tokio::select! {
-            merged = client.merge("split", "m") => merged.unwrap_err(),
-            () = atoll_client::Balancer::new(fake.client().await, "etcd").run() => unreachable!(),
-        };
-        assert!(failure.message.contains("was cancelled"), "{failure}");
-        assert_eq!(client.operations().await.unwrap().len(), records);
-        let after = client.newest_catalog().await.unwrap();
-        let [old, new] = [&before, &after].map(|it| &it.live_shard(right).unwrap().members);
-        assert_ne!(old, new, "{failure}");
-        assert_eq!(after.balance().shard(right), before.balance().shard(right));
-    }
+    let fake = Fake::new(4);
+    let client = split(&fake).await;
+    let right = client.keyspace("split").put("m", "1").await.unwrap().shard;
+    let before = client.catalog();
+    // The fake's replicas never report that they are closed.
+    let failure = tokio::select! {
+        merged = client.merge("split", "m") => merged.unwrap_err(),
+        () = atoll_client::Balancer::new(fake.client().await, "etcd").run() => unreachable!(),
+    };
+    assert!(failure.message.contains("was cancelled"), "{failure}");
+    assert_eq!(client.operations().await.unwrap().len(), 1);
+    let after = client.newest_catalog().await.unwrap();
+    let [old, new] = [&before, &after].map(|it| &it.live_shard(right).unwrap().members);
+    assert_ne!(old, new, "{failure}");
+    assert_eq!(after.balance().shard(right), before.balance().shard(right));
 }
 
 #[tokio::test]

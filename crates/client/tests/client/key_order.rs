@@ -9,9 +9,7 @@ use std::time::Duration;
 use atoll_api::Op;
 use atoll_base::Rng;
 use atoll_client::link::{AnswerSource, BoxFuture, Connection, Connector, Link, Reply};
-use atoll_client::{
-    Code, Failure, Happened, Increment, Keyspace, NewMessage, Options, wait_for_rate_quotas,
-};
+use atoll_client::{Code, Failure, Happened, Increment, Keyspace, Options, wait_for_rate_quotas};
 use atoll_cluster::RequestBody;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -296,23 +294,4 @@ async fn read_in_a_group_reports_its_own_revision_and_never_a_later_write() {
         (_, read) = calls() => assert_eq!(read.unwrap_err().code, Code::Compacted),
         () = compactions => {}
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn delay_that_needs_format_7_is_refused_without_the_messages_beside_it() {
-    let fake = Fake::new(3);
-    fake.set_format(6);
-    let stream = connect_far(fake).await.1.stream("q");
-    stream.create(Default::default()).await.unwrap();
-    let publish = |days: u64| {
-        stream.publish(NewMessage { delay_ms: days * 86_400_000, ..NewMessage::default() })
-    };
-    let (long, short) = tokio::join!(publish(366), publish(365));
-    short.unwrap();
-    let refusal = long.unwrap_err();
-    assert_eq!((refusal.code, refusal.happened), (Code::InvalidArgument, Happened::No));
-    assert!(
-        refusal.message.contains("(365 days); delays of 366 days need cluster format 7"),
-        "{refusal}"
-    );
 }

@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-use atoll_api::{Op, StreamOp};
 use atoll_client::{
-    Code, Keyspace, KeyspaceSpec, NeverRetry, NewMessage, Retention, RunningJob, ShardId, Stream,
+    Keyspace, KeyspaceSpec, NeverRetry, NewMessage, Retention, RunningJob, ShardId, Stream,
     StreamOptions, Transaction,
 };
 use tokio::sync::mpsc;
@@ -20,24 +19,6 @@ async fn queue(keyspace: &Keyspace, name: &'static str, jobs: usize) -> Stream {
     stream.create(options).await.unwrap();
     stream.publish_all(vec![NewMessage::default(); jobs]).await.unwrap();
     stream
-}
-
-#[tokio::test(start_paused = true)]
-async fn before_format_4_no_job_is_fetched_ahead() {
-    let fake = Fake::new(1);
-    fake.set_format(3);
-    let client = fake.client().await;
-    let keys = client.keyspace("default");
-    let streams = [queue(&keys, "a", 1).await, queue(&keys, "b", 1).await];
-    let _runner = streams[0].work(async |_| Ok(())).concurrency(2).start().await.unwrap();
-    let prefetch = fake.applied().into_iter().find_map(|it| match it.op {
-        Op::Stream(StreamOp::Join(join)) => Some(join.prefetch),
-        _ => None,
-    });
-    assert_eq!(prefetch, Some(2));
-    let refusal = client.work(streams, async |_| Ok(())).start().await.err().unwrap();
-    assert_eq!(refusal.code, Code::PreconditionFailed);
-    assert!(refusal.message.contains("several streams"), "{refusal}");
 }
 
 #[tokio::test(start_paused = true)]

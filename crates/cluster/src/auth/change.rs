@@ -49,7 +49,7 @@ pub enum AuthChange {
     /// Adds those of the exported users and roles that don't exist.
     Import { records: Vec<(Bytes, Bytes)> },
     /// Selects the keyspace that a user's NATS clients see through JetStream's API. It need not
-    /// exist yet. This moves no stream and grants no permission. Needs cluster format 4.
+    /// exist yet. This moves no stream and grants no permission.
     SetJetStreamKeyspace { user: String, keyspace: String },
     /// Ends the user's login whose token was issued in this second. Needs cluster format 8.
     #[doc(hidden)]
@@ -175,17 +175,6 @@ impl AuthChange {
             _ => None,
         };
         needed.map_or(Ok(()), |it| format.require_feature(it)).map(|()| change)
-    }
-
-    /// Returns whether it sets a user's JetStream keyspace, which older nodes would ignore.
-    pub(crate) fn sets_jetstream_keyspace(&self) -> bool {
-        match self {
-            Self::SetJetStreamKeyspace { .. } => true,
-            Self::Import { records } => {
-                Auth::of_records(records).users.values().any(|it| it.jetstream_keyspace.is_some())
-            }
-            _ => false,
-        }
     }
 
     /// AUTH-2.

@@ -6,7 +6,7 @@
 //! A stream has no owner. The patterns that count against a user's limit are those that the user
 //! could have set, so the users of one role share that limit.
 
-use atoll_base::{ClusterFormat, Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
 use super::subjects::{denied, names_inbox};
@@ -16,9 +16,6 @@ use crate::subjects::Pattern;
 
 /// The patterns of streams that all users together may fill. The rest is left to `root`.
 const ALL_USERS_PATTERNS_MAX: usize = 28_000;
-/// Without [`Feature::ManySubjectPatterns`]: the same, and the patterns of one user.
-const ALL_USERS_FEW_PATTERNS_MAX: usize = 896;
-const USER_FEW_PATTERNS_MAX: usize = 128;
 
 impl Check<'_> {
     /// Checks that the caller may replace a stream's patterns in `all` by `new`.
@@ -43,20 +40,13 @@ impl Check<'_> {
         stream: &Bytes,
         new: &[Pattern],
         all: &StreamSubjects,
-        format: ClusterFormat,
     ) -> Result<(), Failure> {
-        let has_many = format.has(Feature::ManySubjectPatterns);
-        let weight = |it: &Pattern| if has_many { StreamSubjects::weight([it]) } else { 1 };
-        let sum = |patterns: &[Pattern]| patterns.iter().map(weight).sum::<usize>();
         let old = all.of(&(self.keyspace.to_owned(), stream.clone()));
-        let added = sum(new).saturating_sub(sum(old));
+        let added = StreamSubjects::weight(new).saturating_sub(StreamSubjects::weight(old));
         if added == 0 {
             return Ok(());
         }
-        let (before, max) = match has_many {
-            true => (all.total(), ALL_USERS_PATTERNS_MAX),
-            false => (all.iter().map(|(_, it)| it.len()).sum(), ALL_USERS_FEW_PATTERNS_MAX),
-        };
+        let (before, max) = (all.total(), ALL_USERS_PATTERNS_MAX);
         let in_cluster = before + added;
         if in_cluster > max {
             let text = format!(
@@ -67,11 +57,11 @@ impl Check<'_> {
         }
         let share_of = |left: usize| left - left / 10;
         // No user can exceed its share while all together have less than one.
-        if has_many && in_cluster <= share_of(max) {
+        if in_cluster <= share_of(max) {
             return Ok(());
         }
-        let own = self.own_patterns(all, weight);
-        let limit = if has_many { share_of(max - (before - own)) } else { USER_FEW_PATTERNS_MAX };
+        let own = self.own_patterns(all);
+        let limit = share_of(max - (before - own));
         let total = own + added;
         if total > limit {
             let text = format!(
@@ -83,13 +73,13 @@ impl Check<'_> {
     }
 
     /// Sums up the weights of the patterns that the caller could have set.
-    fn own_patterns(self, all: &StreamSubjects, weight: impl Fn(&Pattern) -> usize) -> usize {
+    fn own_patterns(self, all: &StreamSubjects) -> usize {
         let mut sum = 0;
         for ((keyspace, name), patterns) in all.iter() {
             let check = Check { rights: self.rights, keyspace };
             if check.stream(Action::ReadWrite, name).is_ok() {
                 let own = patterns.iter().filter(|it| check.stream_pattern(it).is_ok());
-                sum += own.map(&weight).sum::<usize>();
+                sum += StreamSubjects::weight(own);
             }
         }
         sum

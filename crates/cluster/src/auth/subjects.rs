@@ -64,7 +64,7 @@ pub enum SubjectUse<'a> {
 
 impl Permission {
     /// Returns a permission on the subjects that match a pattern: `Read` allows subscribing, and
-    /// `Write` publishing. Needs cluster format 3.
+    /// `Write` publishing.
     #[must_use]
     pub fn for_subjects(pattern: &str, action: Action) -> Self {
         let start = Bytes::copy_from_slice(pattern.as_bytes());
@@ -90,15 +90,6 @@ impl Pattern {
 }
 
 impl AuthChange {
-    /// Returns whether it adds a permission on subjects, which older nodes would not enforce.
-    pub(crate) fn grants_subjects(&self) -> bool {
-        match self {
-            Self::Grant { permission, .. } => permission.subjects().is_some(),
-            Self::Import { records } => !Auth::of_records(records).subject_patterns().is_empty(),
-            _ => false,
-        }
-    }
-
     /// Returns the change that removes a role's permission, whatever its action is.
     #[must_use]
     pub fn revoke(role: impl Into<String>, permission: Permission) -> Self {

@@ -59,11 +59,9 @@ fn jetstream_keyspace_has_golden_bytes_and_keeps_later_fields() {
     let mut auth = role_with_users(1);
     let (key, plain) = auth.export().remove(1);
     let tail = |auth: &Auth| auth.export()[1].1.slice(plain.len()..);
-    assert!(!AuthChange::Import { records: auth.export() }.sets_jetstream_keyspace());
     apply(&mut auth, &set("shop"));
     assert_eq!(tail(&auth), "\x04shop");
     assert_eq!(auth.rights_of(&auth.users["0"]).jetstream_keyspace(), "shop");
-    assert!(AuthChange::Import { records: auth.export() }.sets_jetstream_keyspace());
     apply(&mut auth, &set("default"));
     assert_eq!(tail(&auth), "");
     auth.apply(&key, Some(&[&plain[..], b"\x04shop\0later"].concat().into()), Revision(9));

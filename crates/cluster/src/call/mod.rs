@@ -17,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use atoll_api::refusal::{DEADLINE_PASSED, Refusal, is_beyond_share, is_lock_elsewhere};
+use atoll_api::refusal::{Refusal, is_beyond_share, is_lock_elsewhere};
 use atoll_api::{Command, CommandId, LockOp, Op, Place};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
@@ -50,8 +50,8 @@ pub struct Call {
     attempts: Attempts,
     /// How many attempts have timed out.
     timeouts: u32,
-    /// The text of the last failure, if that was a limit which has used up the call's time.
-    limit: Option<String>,
+    /// The last failure, if that was a limit which has used up the call's time.
+    limit: Option<Failure>,
     ends_on: Option<Code>,
     ends_if_moved: bool,
     ends_at_quota: bool,
@@ -319,7 +319,7 @@ impl Call {
                 Next::AT_ONCE
             }
             (Kind::Lock, Code::SessionExpired) => {
-                self.retry(Failure { retry: Retry::Now, ..failure }, remaining, retries)
+                self.retry(failure.with_retry(Retry::Now), remaining, retries)
             }
             // This attempt was rejected before it was executed.
             (Kind::Txn | Kind::Prepare(_) | Kind::Commit(_), Code::SessionExpired) => {
@@ -345,7 +345,7 @@ impl Call {
                 self.retry(Failure::new(Code::StaleEpoch, failure.message), remaining, retries)
             }
             (Kind::Once, _) if !is_refusal => {
-                let failure = Failure { retry: Retry::Never, ..failure };
+                let failure = failure.with_retry(Retry::Never);
                 Next { target: Target::Another, ..Next::end(failure) }
             }
             (kind, code) if self.ends_on == Some(code) && (is_certain || kind == Kind::Read) => {
@@ -369,7 +369,7 @@ impl Call {
         let end = has_moved.then(|| self.with_earlier_attempts(failure.clone()));
         let waited_for = self.limit.take().filter(|_| failure.code == Code::DeadlineExceeded);
         let is_limit = matches!(failure.code, Code::Overloaded | Code::DiskFull);
-        let limit = is_limit.then(|| failure.message.clone());
+        let limit = is_limit.then(|| failure.clone());
         let attempts = &mut self.attempts;
         match policy.decide(failure, attempts, Repeatable::Always, remaining, budget, rng) {
             Decision::Retry { wait, target } => {
@@ -378,8 +378,11 @@ impl Call {
             }
             Decision::GiveUp(late) if let Some(why) = waited_for => {
                 let count = attempts.failed;
-                let text = format!("{DEADLINE_PASSED} {count} attempts, the last refusal: {why}");
-                Next::end(Failure { message: text, ..late })
+                let text = format!(
+                    "deadline passed after {count} attempts, the last refusal: {}",
+                    why.message
+                );
+                Next::end(late.with_message(text).with_reason(why.reason().to_vec()))
             }
             Decision::GiveUp(failure) => Next::end(failure),
         }

@@ -68,7 +68,7 @@ fn lost_response_is_remembered_by_every_kind_of_write() {
 
 #[test]
 fn stopped_shard_does_not_deny_a_write_that_its_caller_may_have_sent_before() {
-    let stopped = Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, "stopped") };
+    let stopped = Failure::new(Code::Damaged, "stopped").with_retry(Retry::Never);
     for (kind, happened) in [(Kind::Repeatable, Maybe), (Kind::Write, No), (Kind::Idempotent, No)] {
         let mut case = Case::new(kind);
         let end = case.call.on_failure(stopped.clone(), LONG, &mut case.retries).end;
@@ -170,12 +170,12 @@ fn deadline_keeps_the_cause_of_the_refusal_before_it() {
     for (mut case, last) in
         [(Case::new(Kind::Write), late), (Case::lost(Kind::Write), quota.clone())]
     {
-        let first = Failure { retry: Retry::Now, ..quota.clone() };
+        let first = quota.clone().with_retry(Retry::Now);
         assert_eq!(case.call.on_failure(first, SHORT_ATTEMPT, &mut case.retries).end, None);
         let mut end = case.call.on_failure(last, Duration::ZERO, &mut case.retries).end.unwrap();
         assert_eq!((end.code, end.happened), (Code::DeadlineExceeded, Maybe));
-        atoll_api::refusal::set_ticket(&mut end, "1-2");
-        assert_eq!(atoll_api::refusal::cause(&end, None), Some("rate_quota"), "{end}");
+        end.set_ticket("1-2");
+        assert_eq!(atoll_api::refusal::cause(&end), Some("rate_quota"), "{end}");
     }
 }
 

@@ -7,9 +7,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, Target, TxnOp, TxnStep};
-use atoll_base::{
-    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, Revision, Role, injected_bug,
-};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Role, injected_bug};
 
 use super::region::{Region, list};
 use super::{Catalog, KeyspaceRecord, copies};
@@ -187,14 +185,15 @@ fn apply(
 
 fn check_meta(before: &Catalog, after: &Catalog) -> Checked {
     let [old, new] = [before, after].map(|it| it.cluster().map(|cluster| cluster.cluster_id));
-    let may_get_id = before.format().has(Feature::FoundingIds)
-        && before.founding().is_some_and(|it| !it.is_id())
+    let may_get_id = before.founding().is_some_and(|it| !it.is_id())
         && after.founding().is_some_and(|it| it.is_id());
     if old != new || before.founding() != after.founding() && !may_get_id {
         return Err("meta/cluster keeps the id of the cluster".to_owned());
     }
     let (old, new) = (before.format(), after.format());
     let max = after.nodes().map(|node| node.format()).fold(ClusterFormat::NEWEST, Ord::min);
+    // A node of an older build is refused, whatever the catalog says.
+    let max = max.max(ClusterFormat::OLDEST);
     if new != old && !(old..=max).contains(&new) {
         return Err(format!("format {new} can't follow {old}: all nodes support up to {max}"));
     }

@@ -13,7 +13,7 @@
 //! A write without a record is itself the request: the removal by a client that plans by itself, or
 //! the undo of votes that the group has never given (BALANCE-5).
 
-use atoll_base::{Feature, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{NodeId, Role, ShardId, injected_bug};
 
 use super::Catalog;
 use super::balance::{Move, MoveReason};
@@ -41,9 +41,7 @@ impl Catalog {
             let adds_it = own == node && matches!(goal, MemberGoal::Add(_) | MemberGoal::Promote);
             (waits_for_all || adds_it) && only.is_none_or(|only| only == shard)
         };
-        // In an older format an operation has no record.
-        self.format().has(Feature::Operations)
-            && descriptor.role_of(node) == Some(Role::Learner)
+        descriptor.role_of(node) == Some(Role::Learner)
             && !self.balance().move_of(shard).is_some_and(move_waits)
             && !self.balance().running().any(operation_waits)
     }

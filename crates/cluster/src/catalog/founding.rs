@@ -163,35 +163,53 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::Feature;
+    use atoll_base::ClusterFormat;
 
     use super::*;
+    use crate::catalog::Record;
     use crate::catalog::check::check_change;
     use crate::plan::test_catalog::{carry_out, cluster};
     use crate::plan::{self, members};
 
     #[test]
+    fn earlier_cluster_gets_the_oldest_format_whatever_its_nodes_have_recorded() {
+        let (mut catalog, mut present) = cluster(3);
+        let first =
+            ClusterRecord { format: ClusterFormat::FIRST.0, ..catalog.cluster().unwrap().clone() };
+        let (first, revision) = (Record::Cluster(first), catalog.cluster_at().unwrap().revision);
+        catalog.put(&first.key().to_bytes(), &first.encode(), revision).unwrap();
+        assert!(catalog.format().check_supported().is_err());
+        let txn = plan::upgrade_data(&catalog, Founding(7)).unwrap();
+        check_change(&catalog, &txn, &|_| Ok(true)).unwrap();
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+        assert_eq!(
+            (catalog.format(), catalog.founding()),
+            (ClusterFormat::OLDEST, Some(Founding(7)))
+        );
+        assert_eq!(plan::upgrade_data(&catalog, Founding(9)), None);
+    }
+
+    #[test]
     fn node_may_lack_the_id_only_until_it_confirms_it() {
         let ((mut catalog, mut present), id) = (cluster(3), Founding(0x0102));
-        let txn = plan::add_founding(&catalog, id).unwrap();
-        let other = plan::add_founding(&catalog, Founding(9)).unwrap();
+        let txn = plan::upgrade_data(&catalog, id).unwrap();
+        let other = plan::upgrade_data(&catalog, Founding(9)).unwrap();
         let is_valid = |catalog: &Catalog| check_change(catalog, &other, &|_| Ok(true)).is_ok();
         let before = catalog.clone();
         assert!(carry_out(&mut catalog, &txn, &mut present));
         assert!(is_valid(&before) && !is_valid(&catalog), "the id is written once");
         assert_ne!(before.unique_id(), catalog.unique_id());
-        assert_eq!(plan::add_founding(&catalog, Founding(9)), None);
+        assert_eq!(plan::upgrade_data(&catalog, Founding(9)), None);
         for (node, has) in [(NodeId(2), Founding::NONE), (NodeId(3), id)] {
-            let known =
-                catalog.node(node).unwrap().clone().with_format(Feature::FoundingIds.format());
+            let known = catalog.node(node).unwrap().clone().with_format(ClusterFormat::FIRST);
             let record = NodeRecord { incarnation: Incarnation(1), ..known }.with_founding(has);
             let txn = members::put_node(&catalog, &record).unwrap().unwrap();
             assert!(carry_out(&mut catalog, &txn, &mut present));
         }
         assert_eq!(catalog.cluster().unwrap().unknown[..], [2, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(catalog.node(NodeId(3)).unwrap().unknown[..], [3, 2, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(catalog.node(NodeId(3)).unwrap().unknown[..], [1, 2, 1, 0, 0, 0, 0, 0, 0]);
         let with_nats = |node| catalog.node(NodeId(node)).unwrap().clone().with_nats_address("h:1");
-        assert_eq!(with_nats(3).with_founding(id).unknown, b"\x03\x02\x01\0\0\0\0\0\0\x03h:1"[..]);
+        assert_eq!(with_nats(3).with_founding(id).unknown, b"\x01\x02\x01\0\0\0\0\0\0\x03h:1"[..]);
         assert_eq!([2, 3].map(|node| with_nats(node).nats_address()), ["", "h:1"]);
         let admitted = |it| [1, 2, 3, 4].map(|node| catalog.admits(NodeId(node), it));
         assert_eq!(admitted(id), [true; 4]);
@@ -212,9 +230,9 @@ mod tests {
             http_address: String::new(),
             unknown: Bytes::new(),
         };
-        let old = old.with_format(Feature::JoinRevisions.format()).with_founding(Founding(7));
+        let old = old.with_format(ClusterFormat::FIRST).with_founding(Founding(7));
         let golden = old.clone().with_join_revision(Revision(9));
-        assert_eq!(golden.unknown[..], [6, 7, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(golden.unknown[..], [1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
         let joined = catalog.revision();
         let new = old.clone().with_join_revision(joined);
         let moved = NodeRecord { peer_address: "moved:2".to_owned(), ..new.clone() };

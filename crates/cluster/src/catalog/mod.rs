@@ -276,10 +276,10 @@ impl Catalog {
         self.cluster.as_ref()
     }
 
-    /// The cluster format; 1 until the cluster record is known. See [`ClusterFormat::require`].
+    /// The cluster format; [`ClusterFormat::OLDEST`] until the cluster record is known.
     #[must_use]
     pub fn format(&self) -> ClusterFormat {
-        self.cluster().map_or(ClusterFormat::FIRST, |cluster| ClusterFormat(cluster.format))
+        self.cluster().map_or(ClusterFormat::OLDEST, |cluster| ClusterFormat(cluster.format))
     }
 
     /// Users and roles, as far as the reader of the catalog may see them.

@@ -177,7 +177,8 @@ fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
         millis => Retry::After(Duration::from_millis(millis)),
     };
     let message = r.string("message")?;
-    Ok(Failure { code: code.unwrap_or(Code::Internal), happened, retry, leader: None, message })
+    let failure = Failure::new(code.unwrap_or(Code::Internal), message);
+    Ok(atoll_api::refusal::recognize(failure.with_happened(happened).with_retry(retry)))
 }
 
 impl fmt::Display for Goal {

@@ -40,7 +40,7 @@ pub struct Schedule {
     pub good_backup: Option<String>,
     /// What went wrong since then.
     pub error: Option<String>,
-    /// The keyspaces to save; empty means all. This and the next fields need cluster format 5.
+    /// The keyspaces to save; empty means all.
     pub keyspaces: Vec<String>,
     /// The keyspaces not to save.
     pub excluded: Vec<String>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_api::pull_op::filters_overlap;
 use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, Relation, TxnOp, TxnStep};
 use atoll_base::codec::{Reader, Writer};
-use atoll_base::{ClusterFormat, Code, Failure, Feature, Revision};
+use atoll_base::{Code, Failure, Revision};
 use bytes::Bytes;
 
 use super::{RECORD_VERSION, RecordError};
@@ -13,8 +13,8 @@ use crate::shared_map::SharedMap;
 use crate::subjects::{ADVISORY_PREFIX, Pattern};
 
 const PREFIX: &[u8] = b"subjects/";
-/// Patterns of one stream, and of all streams without [`Feature::ManySubjectPatterns`].
-const FEW_PATTERNS_MAX: usize = 1024;
+/// Patterns of one stream.
+const STREAM_PATTERNS_MAX: usize = 1024;
 /// Patterns of all streams. One transaction must be able to rename a keyspace that has them all,
 /// unless nearly all of its streams have names of the full length.
 const PATTERNS_MAX: usize = 30_000;
@@ -145,7 +145,6 @@ impl StreamSubjects {
         &self,
         name: &StreamName,
         patterns: &[Pattern],
-        format: ClusterFormat,
     ) -> Result<Option<TxnStep>, Failure> {
         let (key, old) = (record_key(&name.0, &name.1), self.of(name));
         if old == patterns {
@@ -159,16 +158,9 @@ impl StreamSubjects {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         check_count(patterns)?;
-        let (total, limit) = if format.has(Feature::ManySubjectPatterns) {
-            (self.total - Self::weight(old) + Self::weight(patterns), PATTERNS_MAX)
-        } else {
-            (
-                self.by_pattern.iter().count().saturating_sub(old.len()) + patterns.len(),
-                FEW_PATTERNS_MAX,
-            )
-        };
-        if total > limit {
-            let text = format!("streams would have {total} subject patterns, limit {limit}");
+        let total = self.total - Self::weight(old) + Self::weight(patterns);
+        if total > PATTERNS_MAX {
+            let text = format!("streams would have {total} subject patterns, limit {PATTERNS_MAX}");
             return Err(Failure::new(Code::TooLarge, text));
         }
         Ok(Some(TxnStep::put(key, encode(patterns))))
@@ -281,10 +273,11 @@ fn no_newer_below(prefix: Bytes, revision: Revision) -> Compare {
 
 fn check_count(patterns: &[Pattern]) -> Result<(), Failure> {
     let count = patterns.len();
-    if count <= FEW_PATTERNS_MAX {
+    if count <= STREAM_PATTERNS_MAX {
         return Ok(());
     }
-    let text = format!("the stream would have {count} subject patterns, limit {FEW_PATTERNS_MAX}");
+    let text =
+        format!("the stream would have {count} subject patterns, limit {STREAM_PATTERNS_MAX}");
     Err(Failure::new(Code::TooLarge, text))
 }
 
@@ -314,27 +307,14 @@ fn decode(value: Bytes) -> Option<Vec<Pattern>> {
 mod tests {
     use super::*;
 
-    const NEWEST: ClusterFormat = ClusterFormat::NEWEST;
-
-    #[test]
-    fn older_format_limits_the_patterns_of_all_streams() {
-        let patterns: Vec<_> = (0..600).map(|n| Pattern::new(&format!("s.{n}")).unwrap()).collect();
-        let name = |keyspace: &str| (keyspace.to_owned(), Bytes::from("events"));
-        let mut all = StreamSubjects::default();
-        let format = Feature::ManySubjectPatterns.format_before();
-        assert!(all.plan(&name("new"), &patterns, format).is_ok());
-        all.insert(name("old"), patterns.clone());
-        assert!(all.plan(&name("new"), &patterns, format).is_err());
-    }
-
     #[test]
     fn long_pattern_counts_several_times() {
         let long = |n| Pattern::new(&format!("{n:0>1000}")).unwrap();
         let name = |n: usize| ("k".to_owned(), Bytes::from(n.to_string()));
         let mut all = StreamSubjects::default();
         (0..3749).for_each(|n| all.insert(name(n), vec![long(n)]));
-        assert!(all.plan(&name(3749), &[long(1)], NEWEST).is_ok());
-        let refusal = all.plan(&name(3749), &[long(1), long(2)], NEWEST).unwrap_err();
+        assert!(all.plan(&name(3749), &[long(1)]).is_ok());
+        let refusal = all.plan(&name(3749), &[long(1), long(2)]).unwrap_err();
         assert_eq!(refusal.message, "streams would have 30008 subject patterns, limit 30000");
     }
 
@@ -377,9 +357,7 @@ mod tests {
     fn record_has_golden_bytes_and_a_limit() {
         let (mut all, name) = (StreamSubjects::default(), ("shop".to_owned(), Bytes::from("a/b")));
         let patterns = ["x.>", "y"].map(|text| Pattern::new(text).unwrap());
-        let Ok(Some(TxnStep::Put(put))) = all.plan(&name, &patterns, NEWEST) else {
-            panic!("no put")
-        };
+        let Ok(Some(TxnStep::Put(put))) = all.plan(&name, &patterns) else { panic!("no put") };
         assert_eq!(put.key, "subjects/shop/a/b");
         assert_eq!(put.value, "\x01\x02\x03x.>\x01y");
         assert!(all.put(&put.key, &put.value.slice(..4)).is_err());
@@ -392,10 +370,10 @@ mod tests {
         );
         let unchanged = all.check_unclaimed(&name, &wide, Revision(7)).unwrap();
         assert_eq!(unchanged.target, CompareTarget::Mod(Revision(8)));
-        let many = vec![patterns[0].clone(); FEW_PATTERNS_MAX + 1];
-        assert_eq!(all.plan(&name, &many, NEWEST).unwrap_err().code, Code::TooLarge);
+        let many = vec![patterns[0].clone(); STREAM_PATTERNS_MAX + 1];
+        assert_eq!(all.plan(&name, &many).unwrap_err().code, Code::TooLarge);
         let spaced = [Pattern::new("New\u{a0}York").unwrap()];
-        assert_eq!(all.plan(&name, &spaced, NEWEST).unwrap_err().code, Code::InvalidArgument);
+        assert_eq!(all.plan(&name, &spaced).unwrap_err().code, Code::InvalidArgument);
         assert!(all.plan_drop("shop").is_some() && all.plan_drop("sho").is_none());
         all.delete(&put.key);
         assert_eq!(all, StreamSubjects::default());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
-use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId, cov_mark};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role, ShardId, cov_mark};
 use bytes::Bytes;
 
 use super::txn::{compare, puts, unchanged, unchanged_shard};
@@ -30,8 +30,7 @@ type Planned = Result<Option<TxnOp>, Failure>;
 /// Plans to change the settings.
 ///
 /// # Errors
-/// `InvalidArgument` naming a value and its limit; as
-/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `InvalidArgument` naming a value and its limit.
 pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettings)) -> Planned {
     let mut new = catalog.balance().settings();
     change(&mut new);
@@ -48,10 +47,8 @@ pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettin
         format!("rebalance-after is {:?}, minimum {REBALANCE_AFTER_MIN:?}", new.rebalance_after)
     } else {
         let records = catalog.balance();
-        let mut txn =
-            update(catalog, &records.settings, 0, |it| *it = new.with(Limits::default()))?;
+        let mut txn = update(&records.settings, 0, |it| *it = new.with(Limits::default()));
         if new.limits() != records.settings().limits() {
-            catalog.format().require_feature(Feature::BalanceLimits)?;
             set(txn.get_or_insert_default(), &records.limits, 0, Some(&new.limits()));
         }
         return Ok(txn);
@@ -62,40 +59,37 @@ pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettin
 /// Plans to change the policy of a node.
 ///
 /// # Errors
-/// `NotFound`; as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `NotFound`.
 pub fn update_node(catalog: &Catalog, id: NodeId, change: impl FnOnce(&mut NodePolicy)) -> Planned {
     if catalog.node(id).is_none() {
         return Err(Failure::new(Code::NotFound, format!("node {id} is not in the cluster")));
     }
-    update(catalog, &catalog.balance().nodes, id.0, change)
+    Ok(update(&catalog.balance().nodes, id.0, change))
 }
 
 /// Plans the policy of a hidden keyspace, for the transaction that gives it its name. If that
 /// replaces a keyspace with a policy of its own, the rename passes that one on instead.
-///
-/// # Errors
-/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+#[must_use]
 pub fn restore_keyspace(
     catalog: &Catalog,
     (hidden, name): (&str, &str),
     policy: KeyspacePolicy,
-) -> Planned {
-    let keyspace = catalog.keyspace(hidden).map(|at| &at.record);
-    let Some(keyspace) = keyspace.filter(|it| super::can_split(name, it.protocol)) else {
-        return Ok(None);
-    };
-    if super::Settings::of(catalog, name).splits.is_some() {
-        return Ok(None);
+) -> Option<TxnOp> {
+    let keyspace = &catalog.keyspace(hidden)?.record;
+    if !super::can_split(name, keyspace.protocol)
+        || super::Settings::of(catalog, name).splits.is_some()
+    {
+        return None;
     }
     let policy = KeyspacePolicy { target_shards: policy.target_shards.min(SHARDS_MAX), ..policy };
-    update(catalog, &catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = policy)
+    update(&catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = policy)
 }
 
 /// Plans to change the policy of a keyspace.
 ///
 /// # Errors
 /// `NotFound`, `InvalidArgument` for too many shards, `PreconditionFailed` for a keyspace that
-/// keeps its shards; as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// keeps its shards.
 pub fn update_keyspace(
     catalog: &Catalog,
     name: &str,
@@ -114,7 +108,7 @@ pub fn update_keyspace(
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     let table = &catalog.balance().keyspaces;
-    let mut planned = update(catalog, table, keyspace.id.0.into(), |it| *it = new)?;
+    let mut planned = update(table, keyspace.id.0.into(), |it| *it = new);
     if let Some(txn) = &mut planned {
         // After a replacement, the name stands for a keyspace with another id.
         txn.compares.push(unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision)));
@@ -151,7 +145,7 @@ pub(super) fn inherited_pin(catalog: &Catalog, shard: &Descriptor) -> Pin {
 #[must_use]
 pub fn with_pin(catalog: &Catalog, shard: ShardId, pin: Pin, txn: Option<TxnOp>) -> Option<TxnOp> {
     let old = catalog.balance().shard(shard);
-    if old.pin >= pin || !catalog.format().has(Feature::Balancing) {
+    if old.pin >= pin {
         return txn;
     }
     let mut txn = txn.unwrap_or_default();
@@ -335,19 +329,17 @@ pub fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
 }
 
 fn update<T: Kind + Default>(
-    catalog: &Catalog,
     table: &Table<T>,
     id: u64,
     change: impl FnOnce(&mut T),
-) -> Planned {
+) -> Option<TxnOp> {
     let old = table.get(id).cloned().unwrap_or_default();
     let mut new = old.clone();
     change(&mut new);
     if new == old {
-        return Ok(None);
+        return None;
     }
-    catalog.format().require_feature(Feature::Balancing)?;
     let mut txn = TxnOp::default();
     set(&mut txn, table, id, Some(&new));
-    Ok(Some(txn))
+    Some(txn)
 }

@@ -1,7 +1,7 @@
 //! A change of keyspaces or users as a client asks for it. The node that receives it plans it.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, NodeId};
+use atoll_base::{Code, Failure, NodeId};
 
 use super::region::create_keyspace;
 use super::{KeyspaceSpec, drop_keyspace, rename_with_subjects};
@@ -58,13 +58,6 @@ impl Change {
             Self::Drop(name) => drop_keyspace(catalog, name)?,
             Self::Rename(names) => rename_with_subjects(catalog, names)?,
             Self::Users(change) => {
-                catalog.format().require_feature(Feature::Users)?;
-                if change.grants_subjects() {
-                    catalog.format().require_feature(Feature::SubjectPermissions)?;
-                }
-                if change.sets_jetstream_keyspace() {
-                    catalog.format().require_feature(Feature::UserJetStreamKeyspaces)?;
-                }
                 if let AuthChange::SetJetStreamKeyspace { keyspace, .. } = change
                     && catalog.keyspace(keyspace).is_some_and(|it| it.record.protocol.is_hashed())
                 {

@@ -1,4 +1,4 @@
-//! Deletes the records of dropped and merged shards. Since format 4.
+//! Deletes the records of dropped and merged shards.
 //!
 //! Such a record tells a node that was down to delete its replica (CATALOG-3). So it stays until
 //! every node has confirmed that nothing of the shard is left on its disk. A node confirms a
@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::TxnOp;
-use atoll_base::{Feature, NodeId, Revision};
+use atoll_base::{NodeId, Revision};
 
 use super::txn::{delete, set, unchanged};
 use crate::catalog::balance::Cleaned;
@@ -27,7 +27,7 @@ pub fn to_confirm(catalog: &Catalog, node: NodeId) -> Option<(Revision, Vec<Desc
     // Nodes that count at different moments would otherwise wait for each other.
     let is_due = unconfirmed.len() > knobs::kept_dropped_shards()
         && dropped(catalog).count() > 2 * knobs::kept_dropped_shards();
-    if !is_due || !catalog.format().has(Feature::DropConfirmations) {
+    if !is_due {
         return None;
     }
     unconfirmed.sort_by_key(|at| at.revision);

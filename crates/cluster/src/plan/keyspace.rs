@@ -2,7 +2,7 @@
 
 use atoll_api::{KeyEnd, TxnOp, TxnStep};
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Incarnation, KeyspaceId, NodeId, Role, ShardId, injected_bug,
+    Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Role, ShardId, injected_bug,
 };
 use bytes::Bytes;
 
@@ -60,7 +60,6 @@ pub(super) fn create_counted_as(
         ));
     }
     let next = catalog.next_ids().ok_or_else(not_bootstrapped)?;
-    spec.check_format(catalog.format())?;
     // A restore keeps the options in its backup.
     if spec.protocol.is_hashed()
         && spec.options != crate::ShardOptions::default()
@@ -71,8 +70,7 @@ pub(super) fn create_counted_as(
     let starts = spec.starts()?;
     check_room_in(catalog, owner, starts.len())?;
     let (records, mut loads) = (catalog.balance(), placement::loads(catalog));
-    // Older builds would take a goal beyond the nodes for the replicas of new partitions.
-    let (replicas, goal) = match policy.is_empty() && catalog.format().has(Feature::ReplicaGoals) {
+    let (replicas, goal) = match policy.is_empty() {
         true => spec.first_replicas_and_goal(loads.len())?,
         false => spec.replicas_on(loads.len()).map(|replicas| (replicas, replicas))?,
     };
@@ -95,9 +93,7 @@ pub(super) fn create_counted_as(
     };
     let shards = descriptors(&keyspace, next.record.shard, &starts, places);
     let mut txn = create_txn(next, &keyspace, &shards);
-    if catalog.format().has(Feature::Splits) {
-        txn.then.push(enable_auto_split(keyspace.id));
-    }
+    txn.then.push(enable_auto_split(keyspace.id));
     Ok(CreatePlan { txn, keyspace, shards })
 }
 

@@ -310,8 +310,7 @@ pub fn begin_join(catalog: &Catalog, node: NodeId) -> Result<TxnOp, Failure> {
 /// Plans to let a node join without a certificate, or to take that back.
 ///
 /// # Errors
-/// `AlreadyExists` for a node of the cluster; as
-/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `AlreadyExists` for a node of the cluster.
 pub fn admit(catalog: &Catalog, id: NodeId, may_join: bool) -> Result<Option<TxnOp>, Failure> {
     catalog.format().require_feature(Feature::Admissions)?;
     if catalog.node(id).is_some() {

@@ -11,7 +11,7 @@
 //! continue a merge. Before the commit it can be cancelled.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Failure, LogIndex, NodeId, Role, ShardId, injected_bug};
 
 use super::balance::{inherited_pin, with_pin};
 use super::shards::{check_reshapable, quorum_waits_for};
@@ -51,7 +51,6 @@ pub fn neighbors<'a>(
     check_reshapable(catalog, keyspace, left)?;
     let meets = |right: &&Descriptor| right.start == key && left.end.as_deref() == Some(key);
     let Some(right) = catalog.shard_of(id, key).filter(meets) else { return Ok(None) };
-    catalog.format().require_feature(Feature::Merges)?;
     check_reshapable(catalog, keyspace, right)?;
     Ok(Some([left, right]))
 }

@@ -43,7 +43,7 @@ pub use shards::{
 };
 pub use spec::{KeyspaceSpec, NAME_BYTES_MAX, SHARDS_MAX, can_split, validate_name};
 use txn::{delete, join, put, set, unchanged, write};
-pub use upgrade::{add_founding, upgrade};
+pub use upgrade::{upgrade, upgrade_data};
 
 pub(crate) fn not_bootstrapped() -> Failure {
     Failure::new(

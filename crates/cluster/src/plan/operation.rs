@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, Happened, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Happened, NodeId, Role, ShardId, injected_bug};
 
 use super::balance::{update_node, with_pin};
 use super::txn::unchanged_shard;
@@ -31,10 +31,8 @@ pub enum Submission {
 /// Plans to record a goal. It replaces the operations that change the same node in the same shard.
 ///
 /// # Errors
-/// `Overloaded` (retry) at [`RUNNING_MAX`], `InvalidArgument` for an empty or oversized key;
-/// as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `Overloaded` (retry) at [`RUNNING_MAX`], `InvalidArgument` for an empty or oversized key.
 pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submission, Failure> {
-    catalog.format().require_feature(Feature::Operations)?;
     if let Goal::Split(_, key) | Goal::Merge(_, key) = goal {
         super::shards::check_key(key)?;
     }

@@ -2,7 +2,7 @@
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Retention, StreamOptions, TxnOp, is_dead_letters};
-use atoll_base::{Code, Failure, Feature, Revision};
+use atoll_base::{Code, Failure, Revision};
 use bytes::Bytes;
 
 use super::keyspace::{create_counted_as, drop_hidden};
@@ -37,8 +37,7 @@ pub fn create(
     create_for(catalog, None, names, count, pending)
 }
 
-/// As [`create`]. With [`Feature::PartitionShares`], the partitions count against the share of
-/// `user`.
+/// As [`create`]. The partitions count against the share of `user`.
 ///
 /// # Errors
 /// As [`create`], and [`Refusal::ShardShare`].
@@ -49,7 +48,6 @@ pub fn create_for(
     count: u32,
     pending: Option<StreamOptions>,
 ) -> Result<Option<TxnOp>, Failure> {
-    catalog.format().require_feature(Feature::PartitionedStreams)?;
     let parent = catalog.require_keyspace(keyspace)?;
     check(&parent.record, stream, count)?;
     if let Some(found) = catalog.partitioned().get(parent.record.id, stream) {
@@ -63,7 +61,6 @@ pub fn create_for(
     if let Some(options) = pending {
         check_new(catalog, options, count)?;
     }
-    let user = user.filter(|_| catalog.format().has(Feature::PartitionShares));
     user.map_or(Ok(()), |user| check_share(catalog, user, count))?;
     let record = Partitions {
         parent: parent.record.id,
@@ -153,7 +150,7 @@ fn spec(catalog: &Catalog, parent: &KeyspaceRecord, record: &Partitions) -> Keys
         let voters = members.into_iter().flatten().filter(|it| it.role.votes()).count();
         let odd = match (voters, placement::loads(catalog).len()) {
             // They start with two replicas as well, and grow with the cluster.
-            (2.., 2) if catalog.format().has(Feature::ReplicaGoals) => 3,
+            (2.., 2) => 3,
             (voters, nodes) => voters.min(nodes).saturating_sub(1) as u32 | 1,
         };
         // The record of `default` has an even number if two nodes have founded the cluster.

@@ -1,7 +1,7 @@
 //! Plans the quotas of keyspaces.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, KeyspaceId};
+use atoll_base::{Code, Failure, KeyspaceId};
 
 use super::{set, unchanged};
 use crate::catalog::quota::Quota;
@@ -10,15 +10,13 @@ use crate::catalog::{Catalog, RecordKey};
 /// Plans to change the quota of a keyspace; `None` if it stays the same.
 ///
 /// # Errors
-/// `NotFound`; `InvalidArgument` for a limit of 0 and for Atoll's own keyspaces; as
-/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `NotFound`; `InvalidArgument` for a limit of 0 and for Atoll's own keyspaces.
 pub fn update(
     catalog: &Catalog,
     name: &str,
     change: impl FnOnce(&mut Quota),
 ) -> Result<Option<TxnOp>, Failure> {
     let at = catalog.require_keyspace(name)?;
-    catalog.format().require_feature(Feature::Quotas)?;
     let (id, mut txn) = (at.record.id, TxnOp::default());
     let mut quota = catalog.balance().quota(id);
     change(&mut quota);
@@ -42,7 +40,7 @@ pub fn update(
 pub fn restore(catalog: &Catalog, (hidden, name): (&str, &str), saved: Quota) -> TxnOp {
     let (id_of, mut txn) = (|name| catalog.keyspace(name).map(|at| at.record.id), TxnOp::default());
     let is_kept = id_of(name).is_some_and(|id| catalog.balance().quota(id) != Quota::default());
-    if let Some(id) = id_of(hidden).filter(|_| !is_kept && catalog.format().has(Feature::Quotas)) {
+    if let Some(id) = id_of(hidden).filter(|_| !is_kept) {
         write(catalog, id, saved, &mut txn);
     }
     txn

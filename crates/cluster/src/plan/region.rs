@@ -1,7 +1,7 @@
 //! Plans the regions of nodes and the region policies of keyspaces.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role, ShardId};
 
 use super::keyspace::create_counted_as;
 use super::spec::check_replicas;
@@ -19,8 +19,7 @@ use crate::placement::{Rules, SURVIVAL_MIN, regional};
 /// Plans to record the region of a node; `None` if it is recorded.
 ///
 /// # Errors
-/// `NotFound`; `InvalidArgument` if the node has replicas and another region; as
-/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
+/// `NotFound`; `InvalidArgument` if the node has replicas and another region.
 pub fn set_region(
     catalog: &Catalog,
     id: NodeId,
@@ -32,7 +31,6 @@ pub fn set_region(
     if catalog.balance().region(id) == region {
         return Ok(None);
     }
-    catalog.format().require_feature(Feature::Regions)?;
     check_relocation(catalog, id, region)
         .map_err(|why| Failure::new(Code::InvalidArgument, why))?;
     let mut txn = TxnOp::default();
@@ -53,9 +51,6 @@ pub fn create_keyspace(
     policy: &RegionPolicy,
 ) -> Result<CreatePlan, Failure> {
     let mut spec = spec.clone();
-    if !policy.is_empty() {
-        catalog.format().require_feature(Feature::Regions)?;
-    }
     if policy.survives_region {
         let replicas = *spec.replicas.get_or_insert(SURVIVAL_MIN as u32);
         if spec.protocol == Protocol::PrimaryBackup {
@@ -87,7 +82,6 @@ pub fn place(
     if old.is_none() && policy.is_empty() {
         return Ok(None);
     }
-    catalog.format().require_feature(Feature::Regions)?;
     // The same policy is accepted while nodes are missing, so that a caller can wait for it again.
     if old != Some(policy) {
         check(catalog, name, policy)?;
@@ -111,7 +105,6 @@ pub fn set_replicas(
 ) -> Result<Option<TxnOp>, Failure> {
     let at = catalog.require_keyspace(name)?;
     let KeyspaceRecord { id, protocol, .. } = at.record;
-    catalog.format().require_feature(Feature::ReplicaGoals)?;
     let refuse = |why: String| {
         let text = format!("the replicas of keyspace {name} cannot be set: {why}");
         Failure::new(Code::InvalidArgument, text)
@@ -165,7 +158,6 @@ pub fn check_new(
     min_in_sync: Option<u32>,
     policy: &RegionPolicy,
 ) -> Result<(), Failure> {
-    catalog.format().require_feature(Feature::Regions)?;
     let replicas = spec.replicas_on(catalog.nodes().count())? as usize;
     check_policy(catalog, (name, spec.protocol), (replicas, min_in_sync), policy)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, secret};
+use atoll_base::{Code, Failure, secret};
 
 use super::txn::{compare, set};
 use super::{NAME_BYTES_MAX, validate_name};
@@ -20,13 +20,8 @@ const KEPT_MAX: u64 = 10_000;
 /// Adds a schedule; `None` if it exists with the same settings.
 ///
 /// # Errors
-/// `InvalidArgument`; `AlreadyExists`; `PreconditionFailed` at the limit and before the format that
-/// it needs.
+/// `InvalidArgument`; `AlreadyExists`; `PreconditionFailed` at the limit .
 pub fn add(catalog: &Catalog, schedule: &Schedule) -> Result<Option<TxnOp>, Failure> {
-    catalog.format().require_feature(Feature::BackupSchedules)?;
-    if schedule.has_options() {
-        catalog.format().require_feature(Feature::ScheduleOptions)?;
-    }
     let refuse = |code, why| Failure::new(code, format!("schedule refused: {why}"));
     validate(schedule).map_err(|why| refuse(Code::InvalidArgument, why))?;
     if let Some((_, old)) = find(catalog, &schedule.name) {

@@ -5,7 +5,7 @@
 //! parent's `child` field once a quorum has the child on disk. Neither shard changes in between.
 
 use atoll_api::{CHILD_START, TxnOp};
-use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Retry, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Retry, ShardId};
 use bytes::Bytes;
 
 use super::spec::{SPLIT_KEY_BYTES_MAX, can_split};
@@ -45,7 +45,6 @@ pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<Sp
     if whole.start == key {
         return Ok(None);
     }
-    catalog.format().require_feature(Feature::Splits)?;
     check_reshapable(catalog, keyspace, whole)?;
     check_shard_count(catalog)?;
     let next = catalog.next_ids().ok_or_else(not_bootstrapped)?;
@@ -123,7 +122,7 @@ pub(super) fn check_no_split(catalog: &Catalog, shard: &Descriptor) -> Result<()
 
 fn busy(why: String) -> Failure {
     let retry = Retry::After(std::time::Duration::from_millis(100));
-    Failure { retry, ..Failure::new(Code::Overloaded, why + ": wait until that is finished") }
+    Failure::new(Code::Overloaded, why + ": wait until that is finished").with_retry(retry)
 }
 
 pub(super) fn check_key(key: &Bytes) -> Result<(), Failure> {

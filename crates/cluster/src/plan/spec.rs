@@ -1,6 +1,6 @@
 //! The specification of a new keyspace, and its validation.
 
-use atoll_base::{ClusterFormat, Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
 use crate::descriptor::{Protocol, ShardOptions};
@@ -82,18 +82,6 @@ impl KeyspaceSpec {
                  {SPLIT_KEYS_BYTES_MAX} bytes of split keys"
             )
         })
-    }
-
-    /// Refuses a protocol that nodes of an older build can't read.
-    ///
-    /// # Errors
-    /// As [`ClusterFormat::require`].
-    pub(super) fn check_format(&self, format: ClusterFormat) -> Result<(), Failure> {
-        match self.protocol {
-            Protocol::Raft => Ok(()),
-            Protocol::PrimaryBackup => format.require_feature(Feature::PrimaryBackup),
-            Protocol::Leaderless => format.require_feature(Feature::Leaderless),
-        }
     }
 
     /// The number of replicas in a cluster of `nodes`.

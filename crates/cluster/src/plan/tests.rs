@@ -504,7 +504,7 @@ fn drop_is_planned_again_after_a_stream_has_got_subjects() {
     assert!(carry_out(&mut catalog, &txn, &mut present));
     let drop = drop_keyspace(&catalog, "a").unwrap();
     let (name, patterns) = (("a".into(), "s".into()), [Pattern::new("x").unwrap()]);
-    let step = catalog.stream_subjects().plan(&name, &patterns, catalog.format()).unwrap();
+    let step = catalog.stream_subjects().plan(&name, &patterns).unwrap();
     let txn = TxnOp { then: Vec::from_iter(step), ..TxnOp::default() };
     assert!(carry_out(&mut catalog, &txn, &mut present));
     assert!(!carry_out(&mut catalog, &drop, &mut present));

@@ -1,7 +1,7 @@
 //! Raising the cluster's format after all nodes have a newer build.
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
-use atoll_base::{ClusterFormat, Code, Failure, Feature, Incarnation};
+use atoll_base::{ClusterFormat, Code, Failure, Incarnation};
 use bytes::Bytes;
 
 use super::{not_bootstrapped, write};
@@ -33,13 +33,15 @@ pub fn upgrade(catalog: &Catalog, wanted: ClusterFormat) -> Result<Option<TxnOp>
     Ok(Some(txn))
 }
 
-/// Plans to give an upgraded cluster its founding id; `None` if it has one, or an older format.
+/// Plans to give a cluster of an earlier release [`ClusterFormat::OLDEST`], and `founding` if it has
+/// no founding id. Returns `None` if it has both.
 #[must_use]
-pub fn add_founding(catalog: &Catalog, founding: Founding) -> Option<TxnOp> {
+pub fn upgrade_data(catalog: &Catalog, founding: Founding) -> Option<TxnOp> {
     let cluster = catalog.cluster_at()?;
-    let record = Record::Cluster(cluster.record.clone().with_founding(founding));
-    (catalog.format().has(Feature::FoundingIds) && !catalog.founding()?.is_id())
-        .then(|| write(&record, Some(cluster.revision)))
+    let format = catalog.format().max(ClusterFormat::OLDEST).0;
+    let founding = catalog.founding().filter(|it| it.is_id()).unwrap_or(founding);
+    let record = ClusterRecord { format, ..cluster.record.clone() }.with_founding(founding);
+    (record != cluster.record).then(|| write(&Record::Cluster(record), Some(cluster.revision)))
 }
 
 fn too_old(node: &NodeRecord, wanted: ClusterFormat) -> Failure {

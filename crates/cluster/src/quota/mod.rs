@@ -41,7 +41,7 @@ use crate::usage::StoredSize;
 /// How long a connection is exempt after it has asked for that.
 pub const EXEMPT_FOR: Duration = Duration::from_secs(10);
 
-/// A request to a node. Since format 4.
+/// A request to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuotaRequest {
     /// Asks for the node's last report.

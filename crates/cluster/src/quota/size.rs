@@ -75,7 +75,7 @@ impl ByteLimit {
             Refusal::HistoryQuota { keyspace, limit, bytes: self.size.history_bytes }.into()
         };
         // Waiting does not help until someone deletes data or ends a reader.
-        Err(Failure { retry: Retry::Never, ..failure })
+        Err(failure.with_retry(Retry::Never))
     }
 
     pub(super) fn on_time(&mut self, now: Time) {

@@ -6,24 +6,20 @@ use atoll_api::{
     LeaseOp, Op, PartKey, PutOp, RangeQuery, Relation, StreamOptions, StreamStep, Token, TxnOp,
     TxnStep,
 };
-use atoll_base::{ClientId, Epoch, Failure, Feature, LeaseId, NodeId, Revision, Sequence, Time};
+use atoll_base::{ClientId, Epoch, Failure, LeaseId, NodeId, Sequence, Time};
 
 use super::*;
 use crate::catalog::quota::Quota;
-use crate::catalog::{ClusterRecord, Record};
 use crate::plan::test_catalog::{carry_out, cluster};
 use crate::usage::ReplicaUsage;
 use crate::{CallerId, Catalog, RequestBody, ShardRequest, plan};
 
 const SHARD: ShardId = ShardId(2);
 
-/// Three nodes in the first format with quotas, whose keyspace `default` has this quota, after the
+/// Three nodes whose keyspace `default` has this quota, after the
 /// plans `more`.
 fn catalog(bytes: Option<u64>, rate: Option<u64>, more: &[&dyn Fn(&Catalog) -> TxnOp]) -> Catalog {
     let (mut catalog, mut present) = cluster(3);
-    let old = catalog.cluster().unwrap().clone();
-    let record = Record::Cluster(ClusterRecord { format: Feature::Quotas.format().0, ..old });
-    catalog.put(&record.key().to_bytes(), &record.encode(), Revision(1)).unwrap();
     let txn = plan::quota::update(&catalog, "default", |it| *it = Quota { bytes, rate });
     assert!(carry_out(&mut catalog, &txn.unwrap().unwrap(), &mut present));
     for plan in more {

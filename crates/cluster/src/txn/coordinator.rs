@@ -110,6 +110,8 @@ impl Coordinator {
             .collect();
         let (attempt, queued) = Attempt::begin(id.into(), parts);
         Self {
+            // If the anchor's shard still has earlier rules, a node deletes the decision that is left.
+            leaves_nothing: attempt.has_one_part(),
             attempt: Some(attempt),
             queued,
             unresolved,
@@ -131,14 +133,6 @@ impl Coordinator {
     pub fn storing_results(self, format: ClusterFormat) -> Self {
         let has_all = self.attempt.as_ref().is_some_and(Attempt::has_all_steps_in_anchor);
         Self { stores_results: has_all && format.has(Feature::StoredCommitResults), ..self }
-    }
-
-    /// Saves the requests that `format` makes needless. If the anchor's shard has not switched to
-    /// that format yet, a node deletes the decision that is left.
-    #[must_use]
-    pub fn in_format(self, format: ClusterFormat) -> Self {
-        let has_one_part = self.attempt.as_ref().is_some_and(Attempt::has_one_part);
-        Self { leaves_nothing: has_one_part && format.has(Feature::CommitsWithoutDecision), ..self }
     }
 
     /// Ensures that a committed transaction is applied outside its anchor's keyspace. Reports only

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Feature, NodeId, injected_bug};
+use atoll_base::{NodeId, injected_bug};
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan::operation;
 use atoll_cluster::report::has_silent_nodes;
@@ -76,8 +76,7 @@ impl Round<'_> {
                 false
             }
             Some(_) => false,
-            // Without this feature, an operation may be running that has no record.
-            None => is_in_the_way || catalog.format().has(Feature::Operations),
+            None => true,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Feature, ShardId, Time};
+use atoll_base::{ShardId, Time};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::plan;
 use atoll_cluster::report::Reports;
@@ -50,12 +50,7 @@ impl Planner {
     /// Plans one round. The actions are independent of each other. Splits and merges may outlast
     /// the round; the caller passes each to [`Planner::on_resized`] when it ends.
     pub fn plan(&mut self, now: Time, catalog: &Catalog, reports: &Reports) -> Vec<Action> {
-        if !catalog.format().has(Feature::Balancing) {
-            return Vec::new();
-        }
-        let is_measured = catalog.format().has(Feature::UsageMeasurements);
-        let usage = if is_measured { &self.usage } else { ClusterUsage::UNKNOWN };
-        let view = View::with_usage(catalog, reports, usage);
+        let view = View::with_usage(catalog, reports, &self.usage);
         let nodes = view.nodes.len();
         let ending = catalog.balance().moves().filter(|(shard, it)| {
             it.from.and_then(|from| catalog.live_shard(*shard)?.role_of(from)).is_none()

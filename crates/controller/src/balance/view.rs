@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Feature, KeyspaceId, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{KeyspaceId, NodeId, Role, ShardId, injected_bug};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::balance::{Move, NodeMode, NodePolicy};
 use atoll_cluster::catalog::operation::Operation;
@@ -134,14 +134,10 @@ impl<'a> View<'a> {
         view
     }
 
-    /// Without [`Feature::Copysets`], all nodes are in one copyset.
     fn divide_nodes(&mut self) {
         let able = self.nodes.iter().filter(|(id, it)| it.is_automatic() && !self.is_lost(**id));
         let zones: BTreeMap<NodeId, Zone> = able.map(|(id, it)| (*id, it.zone)).collect();
-        self.copysets = match self.catalog.format().has(Feature::Copysets) {
-            true => copysets::divide(self.catalog.balance(), &zones),
-            false => [(CopysetId::default(), zones.keys().copied().collect())].into(),
-        };
+        self.copysets = copysets::divide(self.catalog.balance(), &zones);
         for (set, id) in
             self.copysets.iter().flat_map(|(set, all)| all.iter().map(move |id| (set, id)))
         {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, Feature, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Epoch, Failure, NodeId, Role, ShardId, injected_bug};
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
@@ -42,7 +42,7 @@ impl Pass<'_> {
         }
         // The balancer must leave the node alone while all its shards change.
         let mode = catalog.balance().node(node).mode;
-        let is_balanced = catalog.format().has(Feature::Balancing) && catalog.node(node).is_some();
+        let is_balanced = catalog.node(node).is_some();
         let is_reserved = self.operation.was_manual.is_some() || mode == NodeMode::Draining;
         if only.is_none() && is_balanced && !is_reserved {
             let txn = balance::update_node(catalog, node, |it| it.mode = NodeMode::Manual)?;
@@ -189,7 +189,7 @@ impl Pass<'_> {
         if goal == MemberGoal::Remove {
             return self.retire(shard, node, members);
         }
-        // A leader of an older build gives a witness its vote before the witness can use it.
+        // The operation is complete only when the witness can use its vote.
         if goal == MemberGoal::Add(Role::Witness) {
             let state = match self.ask((id, Some(node), Query::Status))? {
                 Ok(ResponseBody::Status(it)) if it.state() != ReportedState::Witness => {

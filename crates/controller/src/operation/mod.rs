@@ -6,8 +6,7 @@
 //! ```
 //!
 //! A command records its `Goal` and follows the record. The node that leads shard 1 runs one
-//! [`OperationPlanner`] for each `unfinished` operation. Before cluster format 3 there is no
-//! record, and the command runs the planner itself.
+//! [`OperationPlanner`] for each `unfinished` operation.
 //!
 //! - OPERATION-1 A step and the new state of the record are one transaction. A planner holds only
 //!   timers, so a new one continues the operation, and two cannot overwrite each other.

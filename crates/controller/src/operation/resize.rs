@@ -161,12 +161,9 @@ impl Pass<'_> {
     /// Refuses a split or merge that would have to wait.
     fn check_members(&mut self, shard: &Descriptor, verb: &str) -> Planned<()> {
         let id = shard.shard;
-        let refusal = |why: String| Failure {
-            retry: Retry::After(Duration::from_secs(1)),
-            ..Failure::new(
-                Code::PreconditionFailed,
-                format!("shard {id} can't be {verb} now: {why}"),
-            )
+        let refusal = |why: String| {
+            Failure::new(Code::PreconditionFailed, format!("shard {id} can't be {verb} now: {why}"))
+                .with_retry(Retry::After(Duration::from_secs(1)))
         };
         self.check_settled(shard)?;
         let statuses = self.statuses(&replicas(shard))?;

@@ -96,10 +96,7 @@ async fn renew_others(
         ids.clone_from(leases);
         leases.retain(|id| !left_out.contains(id));
     }
-    let mut response = match session.old_client.as_ref().filter(|it| it.may_have_copies(&request)) {
-        Some(old) => old.visit_copies(request).await?,
-        None => call(session, request).await?,
-    };
+    let mut response = call(session, request).await?;
     let body = if let ResponseBody::LeaseCopies(copies) = &mut response {
         &mut copies.0
     } else {

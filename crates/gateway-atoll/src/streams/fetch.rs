@@ -15,7 +15,7 @@ use atoll_api::{
     Delivery, JoinOp, LeaseOp, LeaseReply, StreamOp, Token, WorkerReport,
     WorkerState as ProgramState, stream_home,
 };
-use atoll_base::{Code, Failure, Feature, Happened, Retry};
+use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_client::observer::{self, CallMemory, HeldBytes, inherited};
 use atoll_client::{Bytes, Stream, StreamPosition};
 use atoll_cluster::catalog::partitions::token_with_partition;
@@ -130,7 +130,6 @@ pub(super) async fn run(
         interval,
         wait_ends: Instant::now() + wait,
     };
-    fetch.stream.require_feature(Feature::WorkerReports).await.map_err(refused)?;
     fetch.run(&login).await.map_err(refused)
 }
 
@@ -329,7 +328,7 @@ impl Fetch<'_> {
             tries: join.tries,
             hold_ms: join.hold_ms,
             reports: true,
-            may_lapse: part.keyspace().client().catalog().format().has(Feature::LapsedDeliveries),
+            may_lapse: true,
         };
         let joined = part.apply(StreamOp::Join(op)).await;
         if joined.as_ref().is_err_and(|failure| failure.happened == Happened::No) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature};
+use atoll_base::Failure;
 use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
 use atoll_runtime::backoff;
@@ -78,7 +78,7 @@ async fn bind_in(
     // Without such streams, clients that only publish and subscribe cost the shards nothing.
     let has_streams = |catalog: &Catalog| {
         let mut streams = catalog.stream_subjects().iter();
-        catalog.format().has(Feature::JetStream) && streams.any(|((it, _), _)| it == name)
+        streams.any(|((it, _), _)| it == name)
     };
     if !(node.ctx.catalog.with(has_streams) || has_streams(&node.streams.newest_catalog().await?)) {
         return Ok(());

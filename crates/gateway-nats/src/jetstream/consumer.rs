@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{ClusterFormat, Code, Failure, Feature};
+use atoll_base::{Code, Failure};
 use atoll_client::Stream;
 use atoll_client::pull::{
     Activity, PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
@@ -13,7 +13,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::ack::Ack;
-use super::compat;
 use super::consumer_config::ConsumerConfig;
 use super::error::unexpected_reply;
 use super::json::Stored;
@@ -81,11 +80,8 @@ impl Consumer {
         Ok(controls.consumers.iter().any(|it| it.is_paused))
     }
 
-    pub(super) async fn activity(&self, format: ClusterFormat) -> Result<Activity, Failure> {
-        match format.has(Feature::ConsumerActivity) {
-            true => self.stream.pull_activity(self.name.clone()).await,
-            false => Ok(Activity::default()),
-        }
+    pub(super) async fn activity(&self) -> Result<Activity, Failure> {
+        self.stream.pull_activity(self.name.clone()).await
     }
 
     /// Reads its next messages, from offset `from` at the earliest.
@@ -106,14 +102,7 @@ impl Consumer {
     }
 
     /// Counts its pending messages from an offset on. Returns `None` if scans have to count them.
-    pub(super) async fn count_by_subject(
-        &self,
-        from: u64,
-        format: ClusterFormat,
-    ) -> Result<Option<u64>, Failure> {
-        if !format.has(Feature::CountsBySubject) {
-            return Ok(None);
-        }
+    pub(super) async fn count_by_subject(&self, from: u64) -> Result<Option<u64>, Failure> {
         let (mut count, mut place) = (0, None);
         for pages in 1..=INDEX_PAGES_MAX {
             let select = Select::Consumer(self.name.clone());
@@ -165,10 +154,9 @@ impl Consumer {
         version: u64,
         messages: Vec<(u64, u64)>,
         cursor: u64,
-        format: ClusterFormat,
     ) -> Result<Vec<Option<Sent>>, Failure> {
         let op = PullOp::TakeDated { consumer: self.name.clone(), version, messages, cursor };
-        self.claim(compat::in_format(op, format)).await
+        self.claim(op).await
     }
 
     async fn claim(&self, op: PullOp) -> Result<Vec<Option<Sent>>, Failure> {
@@ -187,10 +175,9 @@ impl Consumer {
     pub(super) async fn settle_dated(
         &self,
         verdicts: Vec<(u64, Verdict, u64)>,
-        format: ClusterFormat,
     ) -> Result<(), Failure> {
         let op = PullOp::SettleDated { consumer: self.name.clone(), verdicts };
-        self.stream.pull_command(compat::in_format(op, format)).await.map(drop)
+        self.stream.pull_command(op).await.map(drop)
     }
 
     /// Leaves out the acknowledgements whose offset is unused or has another message, as after a

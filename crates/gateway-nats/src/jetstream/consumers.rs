@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{ClusterFormat, Code, Failure, Timestamp};
+use atoll_base::{Code, Failure, Timestamp};
 use atoll_client::Stream;
 use atoll_client::pull::{PullInfo, PullOptions, Start};
 use atoll_cluster::auth::SubjectUse;
@@ -388,10 +388,9 @@ async fn describe_with_pause(
 async fn count_pending(
     consumer: &Consumer,
     mut state: ConsumerState,
-    format: ClusterFormat,
 ) -> Result<(ConsumerState, u64), Failure> {
     let start = state.later_start();
-    if let Some(count) = consumer.count_by_subject(state.info.cursor.max(start), format).await? {
+    if let Some(count) = consumer.count_by_subject(state.info.cursor.max(start)).await? {
         return Ok((state, count));
     }
     let mut scanned = consumer.scan(start, 0).await?;
@@ -409,9 +408,9 @@ pub(super) async fn describe(
     consumer: &Consumer,
     state: ConsumerState,
 ) -> ApiResult {
-    let (start, format) = (state.later_start(), call.node.ctx.format());
+    let start = state.later_start();
     let ((state, pending), activity) =
-        tokio::try_join!(count_pending(consumer, state, format), consumer.activity(format))?;
+        tokio::try_join!(count_pending(consumer, state), consumer.activity())?;
     let ConsumerState { info, config, created } = state;
     let delivered = (info.sequence, info.cursor.max(start).saturating_sub(1));
     let position = |(sequence, offset)| json!({ "consumer_seq": sequence, "stream_seq": offset });

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use atoll_base::{Code, Feature};
+use atoll_base::Code;
 use atoll_client::pull::{LAST_OF_EACH_MAX, Scanned};
 use atoll_client::{Message, Stream};
 use atoll_runtime::jetstream_code::JsCode;
@@ -63,7 +63,6 @@ pub(super) async fn respond(
     if request.multi_last.is_empty() {
         return batch.send_next(&request).await;
     }
-    call.node.ctx.cluster_format().require_feature(Feature::LastMessagesOfSubjects)?;
     batch.send_last_of_each(&request).await
 }
 

@@ -459,8 +459,7 @@ impl Dispatcher {
             _ => 0,
         };
         (self.from, self.has_claimed) = (0, true);
-        let format = self.node.ctx.format();
-        let taken = self.consumer.take_dated(seen.version, messages, cursor, format).await?;
+        let taken = self.consumer.take_dated(seen.version, messages, cursor).await?;
         self.active_at = Some(Instant::now());
         self.turn_began_at = self.turn_began_at.or(self.active_at);
         // New messages that were removed since the read are not pending, but their successors are.
@@ -482,7 +481,7 @@ impl Dispatcher {
     fn copies(&self, config: &ConsumerConfig) -> Copies {
         let (ctx, (stream, _)) = (&self.node.ctx, self.consumer.names());
         let stream = (self.consumer.stream.keyspace().name(), stream);
-        Copies::new(&ctx.subjects, &config.deliver_subject, stream, ctx.format())
+        Copies::new(&ctx.subjects, &config.deliver_subject, stream)
     }
 
     /// Assigns the page's first messages to receivers.

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use atoll_base::Feature;
 use atoll_client::observer::{Observer, observed};
 use atoll_cluster::catalog::StreamName;
 use atoll_gateway::access::Access;
@@ -113,14 +112,14 @@ impl Dispatchers {
     }
 
     /// Checks soon whether a consumer has used-up deliveries to report, and goes on while a message
-    /// is in its last delivery. Does nothing without [`Feature::UsedUpReports`].
+    /// is in its last delivery.
     pub(super) fn check_used_up(self: &Arc<Self>, consumer: &Consumer) {
         let mut reporting = lock(&self.reporting);
         if let Some(wake) = reporting.get(&key(consumer)).filter(|it| !it.is_closed()) {
             let _ = wake.try_send(());
             return;
         }
-        if !self.ctx.format().has(Feature::UsedUpReports) || reporting.len() >= REPORTING_MAX {
+        if reporting.len() >= REPORTING_MAX {
             return;
         }
         let (wake, mut wakes) = mpsc::channel(1);

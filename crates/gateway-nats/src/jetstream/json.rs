@@ -1,13 +1,13 @@
 //! The conventions of JetStream's JSON: absent fields, times and durations.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_runtime::jetstream_code::JsCode;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::error::{ApiError, ApiResult};
 
@@ -105,18 +105,14 @@ pub(super) fn millis(nanos: u64) -> u64 {
 
 /// Formats a time as in RFC 3339.
 pub(crate) fn format_time(time: Option<Timestamp>) -> String {
-    let nanos = time.map(|it| i128::from(it.0) * i128::from(NANOS_PER_MS));
-    let Some(Ok(it)) = nanos.map(OffsetDateTime::from_unix_timestamp_nanos) else {
-        return NO_TIME.to_owned();
-    };
-    let (month, (hour, minute, second, ms)) = (u8::from(it.month()), it.to_hms_milli());
-    format!("{}-{month:02}-{:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", it.year(), it.day())
+    let time = time.and_then(|it| UNIX_EPOCH.checked_add(Duration::from_millis(it.0)));
+    time.map_or_else(|| NO_TIME.to_owned(), atoll_client::rfc3339)
 }
 
 /// Returns the first millisecond since 1970 that is not before a time.
 pub(super) fn parse_time(text: &str) -> Option<u64> {
-    let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
-    u64::try_from(nanos.max(0).unsigned_abs().div_ceil(NANOS_PER_MS.into())).ok()
+    let since = atoll_text::parse_rfc3339(text)?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos().div_ceil(NANOS_PER_MS.into())).ok()
 }
 
 /// As [`parse_time`], for a field of a request.
@@ -132,7 +128,7 @@ mod tests {
     #[test]
     fn times_have_milliseconds() {
         assert_eq!(format_time(Some(Timestamp(1_798_247_907_019))), "2026-12-26T01:18:27.019Z");
-        assert_eq!(format_time(Some(Timestamp(u64::MAX))), NO_TIME);
+        assert_eq!(format_time(Some(Timestamp(u64::MAX))), "9999-12-31T23:59:59.999Z");
         assert_eq!(parse_time("2026-12-26T02:18:27.018001+01:00"), Some(1_798_247_907_019));
         assert_eq!(parse_time(NO_TIME), Some(0));
     }

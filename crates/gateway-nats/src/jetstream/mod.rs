@@ -34,7 +34,6 @@ mod ack;
 mod advisories;
 mod binding;
 mod call;
-mod compat;
 mod consumer;
 mod consumer_config;
 mod consumers;

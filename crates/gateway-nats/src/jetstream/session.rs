@@ -5,12 +5,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::Feature;
 use atoll_client::Stream;
 use atoll_client::pull::{VERDICTS_MAX, Verdict};
 use atoll_gateway::access::{Login, Stage};
 use atoll_runtime::diagnostics::{self, Api, ObservedCall, Record, Scope};
-use atoll_runtime::jetstream_code::JsCode;
 use atoll_runtime::mutex::lock;
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -167,11 +165,10 @@ impl Session {
                 let verdicts = |acks: Vec<&Ack<'_>>| {
                     acks.iter().map(|it| (it.offset, it.verdict, it.time)).collect()
                 };
-                let format = self.node.ctx.format();
                 let (terminated, others) =
                     all.iter().copied().partition::<Vec<_>, _>(|it| it.verdict == Verdict::Term);
                 if !others.is_empty() {
-                    consumer.settle_dated(verdicts(others), format).await?;
+                    consumer.settle_dated(verdicts(others)).await?;
                 }
                 let mut refused = None;
                 if !terminated.is_empty() {
@@ -185,9 +182,7 @@ impl Session {
                     };
                     // Without its advisory a termination has no effect (JETSTREAM-6).
                     let is_settled = match timeout(ADVISORY_TIMEOUT, reported).await {
-                        Ok(Ok(current)) => {
-                            consumer.settle_dated(verdicts(current), format).await.is_ok()
-                        }
+                        Ok(Ok(current)) => consumer.settle_dated(verdicts(current)).await.is_ok(),
                         _ => false,
                     };
                     refused = (!is_settled).then_some(Verdict::Term);
@@ -246,10 +241,7 @@ impl Session {
         body: &[u8],
     ) {
         let node = self.node.clone();
-        let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
-        let has_jetstream =
-            timeout(left, node.ctx.reaches_format(Feature::JetStream.format())).await;
-        let is_late = has_jetstream.is_err() || envelope.arrived_at.elapsed() > QUEUE_TIMEOUT;
+        let is_late = envelope.arrived_at.elapsed() > QUEUE_TIMEOUT;
         let login = lock(&self.client.login).clone();
         let call = ApiCall { node: &node, login, body };
         let response = description.and_then(|it| it.response);
@@ -264,12 +256,6 @@ impl Session {
             // An acknowledgement or a flow control response gets here only if it is malformed.
             _ if is_late || !envelope.subject.starts_with("$JS.API.") => {
                 return self.refuse(envelope, 503);
-            }
-            _ if has_jetstream == Ok(false) => {
-                let text =
-                    "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
-                let error = ApiError::new(JsCode::NotEnabled, text);
-                return self.respond(envelope, "error", Err(error));
             }
             (Some(Handler::Account(kind)), _) => self.on_account_call(&call, kind).await.map(Some),
             (Some(Handler::Stream(right, kind)), &[stream, ref rest @ ..]) => {

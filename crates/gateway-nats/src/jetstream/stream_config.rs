@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{ClusterFormat, Failure, Feature};
+use atoll_base::Failure;
 use atoll_client::StreamOptions;
 use atoll_client::pull::{Described, Extras, Keep, PullOp};
 use atoll_cluster::subjects::Pattern;
@@ -201,15 +201,6 @@ impl StreamConfig {
         ])?;
         let patterns = self.subjects.iter().map(|it| Pattern::new(it));
         patterns.collect::<Result<_, _>>().map_err(|_| ApiError::invalid_stream("invalid subject"))
-    }
-
-    /// Refuses the options that nodes of an earlier format would ignore.
-    pub(super) fn check_format(&self, format: ClusterFormat) -> ApiResult<()> {
-        let has_limits = self.consumer_limits != ConsumerLimits::default();
-        let used = [(self.no_ack, Feature::SilentStreams), (has_limits, Feature::ConsumerLimits)];
-        let mut used = used.into_iter().filter(|(is_used, _)| *is_used);
-        used.try_for_each(|(_, feature)| format.require_feature(feature))
-            .map_err(|failure| ApiError::invalid_stream(failure.message))
     }
 
     /// Refuses a request that [`Self::set_defaults`] would change beyond the usual defaults.

@@ -81,7 +81,7 @@ pub(super) async fn account_info(
         Some(totals) if readable.len() > LIST_MAX => totals,
         _ => *known.insert(sum_up(&readable).await?),
     };
-    let level = crate::version::api_level(call.node.ctx.catalog.with(Catalog::format));
+    let level = crate::version::API_LEVEL;
     let keyspace = call.login.jetstream_keyspace()?;
     let quota = |it: &Catalog| it.balance().quota(it.keyspace(&keyspace)?.record.id).bytes;
     let max_storage = call.node.ctx.catalog.with(quota).map_or(json!(-1), |bytes| json!(bytes));
@@ -113,7 +113,6 @@ pub(super) async fn create(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     let name = name_of(&stream);
     let mut config: StreamConfig = call.request()?;
     let patterns = config.normalize(name, call.replicas(&stream))?;
-    config.check_format(call.node.ctx.cluster_format())?;
     if !is_name(name) {
         return Err(ApiError::invalid_stream("stream name is not valid"));
     }
@@ -160,7 +159,6 @@ pub(super) async fn update(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     let name = name_of(&stream);
     let mut config: StreamConfig = call.request()?;
     let patterns = config.normalize(name, call.replicas(&stream))?;
-    config.check_format(call.node.ctx.cluster_format())?;
     let described = stream.describe().await?;
     let Some(extras) = &described.extras else {
         let text = "the stream was not created through JetStream's API: use `atoll stream update`";

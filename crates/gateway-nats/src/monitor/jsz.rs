@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_api::stream_home;
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, ShardId};
 use atoll_client::Stream;
 use atoll_cluster::Catalog;
 use atoll_gateway::access::{Login, Stage};
@@ -120,15 +120,9 @@ pub(super) async fn read(
 ) -> Result<Vec<u8>, Failure> {
     login.await_stage(Stage::Confirmed).await?;
     let reporter = Reporter::new(&monitor.port.dispatchers, login).await?;
-    let format = reporter.catalog.format();
     let mut server =
         json!({ "server_id": monitor.server_id(), "now": format_time(Some(Clock::wall())) });
-    let mut keyspaces = Vec::new();
-    if format.has(Feature::JetStream) {
-        keyspaces = account::visible_keyspaces(login, &reporter.catalog)?;
-    } else {
-        server["disabled"] = true.into();
-    }
+    let mut keyspaces = account::visible_keyspaces(login, &reporter.catalog)?;
     if let Some(wanted) = &request.account {
         keyspaces.retain(|it| account::name_of(it) == wanted);
         if keyspaces.is_empty() {
@@ -153,7 +147,7 @@ pub(super) async fn read(
     // Streams with the storage `memory` are on disk too.
     server["memory"] = 0.into();
     server["storage"] = totals.bytes.into();
-    server["api"] = json!({ "level": version::api_level(format) });
+    server["api"] = json!({ "level": version::API_LEVEL });
     // Without the cluster's size (MONITOR-3).
     server["meta_cluster"] = monitor.meta_cluster();
     let ctx = monitor.ctx();

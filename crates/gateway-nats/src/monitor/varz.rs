@@ -1,7 +1,7 @@
 //! `/varz`: the node and the totals of its NATS port. It reads no shard, so it also works on a node
 //! that is cut off.
 
-use atoll_base::{Failure, Feature};
+use atoll_base::Failure;
 use atoll_cluster::auth::AuthMode;
 use atoll_cluster::subjects::MESSAGE_BYTES_MAX;
 use atoll_gateway::access::Login;
@@ -48,12 +48,11 @@ pub(super) fn read(monitor: &Monitor, login: &Login, query: Query) -> Result<Vec
 
 fn describe(monitor: &Monitor) -> Value {
     let ctx = monitor.ctx();
-    let format = ctx.cluster_format();
     let now = Clock::wall();
     let mut server = json!({
         "server_id": monitor.server_id(),
         "server_name": server_name(ctx.node),
-        "version": version::announced(format),
+        "version": version::ANNOUNCED,
         "proto": 1,
         "auth_required": monitor.access.mode() != AuthMode::Off,
         "tls_required": monitor.config.tls.as_ref().is_some_and(|it| !it.allows_plain()),
@@ -72,11 +71,9 @@ fn describe(monitor: &Monitor) -> Value {
     if let Ok(cores) = std::thread::available_parallelism() {
         server["cores"] = cores.get().into();
     }
-    if format.has(Feature::JetStream) {
-        let mut meta = monitor.meta_cluster();
-        meta["cluster_size"] = ctx.catalog.with(|it| it.nodes().count()).into();
-        let stats = json!({ "api": { "level": version::api_level(format) } });
-        server["jetstream"] = json!({ "meta": meta, "stats": stats });
-    }
+    let mut meta = monitor.meta_cluster();
+    meta["cluster_size"] = ctx.catalog.with(|it| it.nodes().count()).into();
+    let stats = json!({ "api": { "level": version::API_LEVEL } });
+    server["jetstream"] = json!({ "meta": meta, "stats": stats });
     server
 }

@@ -239,11 +239,7 @@ impl Search {
             return Some(true);
         }
         match self.usage {
-            // An older build has listed only the first keys.
-            LeaseUse::Show | LeaseUse::Revoke => {
-                (1..copy.attached).contains(&(copy.keys.len() as u64)).then_some(true)
-            }
-            LeaseUse::Renew => None,
+            LeaseUse::Show | LeaseUse::Revoke | LeaseUse::Renew => None,
             LeaseUse::RenewCopy => Some(false),
             // All copies were read when the first of these keys was attached.
             LeaseUse::Attach => (copy.attached > 0).then_some(false),

@@ -498,7 +498,11 @@ impl Login {
         let mut stages = self.access().stage.subscribe();
         let reached = tokio::time::timeout(START_TIMEOUT, stages.wait_for(|it| *it >= needed));
         // Not `NoLeader`: on that, etcd's clients end their watches for good.
-        let late = |_| Failure { code: Code::DeadlineExceeded, ..self.access().unconfirmed() };
+        let late = |_| {
+            let mut failure = self.access().unconfirmed();
+            failure.code = Code::DeadlineExceeded;
+            failure
+        };
         reached.await.map(drop).map_err(late)
     }
 
@@ -546,17 +550,21 @@ impl Login {
             (None, checked) => (Code::Unauthenticated, checked.err()),
         };
         let describe = |denied: Option<Denied>| match (&caller.user, denied) {
-            (Some(user), Some(Denied::Lease(check))) => check.refusal(user).to_string(),
-            (Some(user), Some(denied)) => format!("call refused: user {user} {denied}"),
-            (None, Some(denied)) => format!("{LOG_IN}: an anonymous caller {denied}"),
-            (_, None) => LOG_IN.to_owned(),
+            (Some(user), Some(Denied::Lease(check))) => check.refusal(user).into(),
+            (Some(user), Some(denied)) => {
+                Failure::new(code, format!("call refused: user {user} {denied}"))
+            }
+            (None, Some(denied)) => {
+                Failure::new(code, format!("{LOG_IN}: an anonymous caller {denied}"))
+            }
+            (_, None) => Failure::new(code, LOG_IN),
         };
-        let (text, logged) = (describe(denied.clone()), describe(denied.map(Denied::for_log)));
+        let (failure, logged) = (describe(denied.clone()), describe(denied.map(Denied::for_log)));
         let is_served = caller.mode == AuthMode::Observe && rule(&OBSERVED).is_ok();
         let outcome = if is_served { "observed" } else { "refused" };
-        let reason = logged.trim_start_matches("call refused: ");
+        let reason = logged.message.trim_start_matches("call refused: ");
         self.access().audit.refusal(&self.entry(caller.user.as_deref(), call), outcome, reason);
-        if is_served { Ok(()) } else { Err(Failure::new(code, text)) }
+        if is_served { Ok(()) } else { Err(failure) }
     }
 
     fn entry<'a>(&'a self, user: Option<&'a str>, call: &'a str) -> Entry<'a> {

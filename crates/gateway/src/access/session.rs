@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use atoll_api::{Command, Description, KeyEnd, Op, Target, TxnStep, UserHash};
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
@@ -119,7 +119,7 @@ impl SessionAccess {
             && let Description { creates_stream: true, target: Target::Stream(stream), .. } =
                 op.describe()
         {
-            // Older libraries don't know partitions, and would create a second stream of the name.
+            // The shard does not know partitions, and would create a second stream of the name.
             access.ctx.catalog.with(|it| match it.live_shard(request.shard) {
                 Some(shard) => it.partitioned().check_free(shard.keyspace, stream),
                 None => Ok(()),
@@ -138,10 +138,8 @@ impl SessionAccess {
         if let RequestBody::Command(command) = &mut request.body {
             command.op.take_user();
             command.op.replace_owner(|| self.login.owner_of(caller));
-            // The command may be forwarded to an older build.
-            let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
             let user = caller.requester.user_of_commands();
-            command.set_user(user.filter(|_| request.shard != ShardId::SYSTEM && is_known()));
+            command.set_user(user.filter(|_| request.shard != ShardId::SYSTEM));
         }
     }
 

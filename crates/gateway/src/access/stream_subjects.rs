@@ -1,6 +1,6 @@
 //! The checks of a change of a stream's subjects, for JetStream's API and Atoll's own alike.
 
-use atoll_base::{Failure, Feature};
+use atoll_base::Failure;
 use atoll_client::Stream;
 use atoll_cluster::Catalog;
 use atoll_cluster::auth::{AuthMode, Check, Level, UserRecord};
@@ -23,19 +23,12 @@ impl Login {
         if new.is_empty() || !self.is_restricted()? {
             return Ok(());
         }
-        // Older nodes would end the subscriptions of others because of such a stream.
-        catalog.format().require_feature(Feature::UserStreamSubjects)?;
         let (caller, auth) = (self.caller()?, catalog.auth());
         // This node may not have applied a revocation yet, which the stream would then outlive.
         let user = caller.user.as_deref().and_then(|name| auth.users.get(name));
         let rights = &auth.rights_of(user.unwrap_or(&UserRecord::default()));
         self.check(call, |_| Check { rights, keyspace }.stream_subjects(name, new, all))?;
-        Check { rights: &caller.rights, keyspace }.pattern_limit(
-            name,
-            new,
-            all,
-            catalog.format(),
-        )?;
+        Check { rights: &caller.rights, keyspace }.pattern_limit(name, new, all)?;
         all.check_unclaimed(&stream.full_name(), new, catalog.revision()).map(drop)
     }
 

@@ -105,15 +105,6 @@ impl Job {
             options.has_records() || Content::is_whole(&self.folder, file, options)
         })
     }
-
-    /// The first file whose content must be converted although its name does not end with `.gz` or
-    /// `.zst`. Builds before cluster format 3 would read it as plain text.
-    #[must_use]
-    pub fn converted_by_content<'f>(&self, files: &'f [InputFile]) -> Option<&'f InputFile> {
-        let options = Options::of(&self.files).unwrap_or_default().input;
-        let mut others = files.iter().filter(|file| !file.is_always_decompressed());
-        others.find(|file| Content::is_whole(&self.folder, file, &options))
-    }
 }
 
 impl Functions {
@@ -123,13 +114,6 @@ impl Functions {
     /// As [`Job::input_files`]; [`JobError::Io`] if objects can't be listed.
     pub fn input_files(&self, job: &Job) -> Result<Vec<InputFile>, JobError> {
         job.find_files(&self.input)
-    }
-
-    /// The first file that is compressed with zlib. Builds before cluster format 4 would read it
-    /// as plain text.
-    #[must_use]
-    pub fn zlib_file<'f>(&self, job: &Job, files: &'f [InputFile]) -> Option<&'f InputFile> {
-        files.iter().find(|file| Content::is_zlib(&job.folder, file, &self.input))
     }
 
     /// As [`Job::splits`], also for objects.

@@ -50,9 +50,6 @@ fn compression_and_encoding_are_recognized_by_content() {
         ("book.xlsx", b"PK\x03\x04...."),
     ]);
     assert_eq!(run(&dir, Job::new("count").input("in")).unwrap(), "a\t4\nb\t4\n");
-    let job = Job::new("count").folder(dir.path()).input("in/[m-z]*");
-    let files = job.input_files().unwrap();
-    assert_eq!(job.converted_by_content(&files).unwrap().name, "in/rotated.1");
     assert_fails(
         run(&dir, Job::new("count").input("*.xlsx")),
         "book.xlsx failed: the input is a zip",
@@ -330,13 +327,6 @@ fn files_of_hadoop_and_spark_are_read_or_refused() {
     let count = |input| run(&dir, Job::new("count").input(input));
     assert_eq!(count("in").unwrap(), "a\t3\nb\t3\n");
     assert_fails(count("cut.deflate"), "cut.deflate failed");
-    let zlib_file = |job: Job| {
-        let job = job.folder(dir.path()).input("unknown").input("in/merged");
-        let (functions, files) = (job.functions().unwrap(), job.input_files().unwrap());
-        functions.zlib_file(&job, &files).map(|file| file.name.clone())
-    };
-    assert_eq!(zlib_file(Job::new("count")).as_deref(), Some("in/merged"));
-    assert_eq!(zlib_file(Job::programs("cat", None).option("encoding", "bytes")), None);
     assert_fails(count("part-0.snappy"), "hadoop fs -text");
     let unknown = Job::new("sort").folder(dir.path()).input("unknown");
     assert!(unknown.warnings().concat().contains("seems to be binary"));
@@ -349,7 +339,7 @@ fn only_a_command_reads_a_tar_archive() {
     for (flags, name) in [("-cf", "logs.tar"), ("-czf", "logs.tar.gz")] {
         let mut tar = std::process::Command::new("tar");
         assert!(tar.args([flags, name, "day.log"]).current_dir(&dir).status().unwrap().success());
-        assert_fails(run(&dir, Job::new("grep:a").input(name)), "a tar archive: unpack it");
+        assert_fails(run(&dir, Job::new("grep:a").input(name)), "a tar file, not text");
         let unpack = Job::programs("tar -xOf -", None).input(name).option("encoding", "bytes");
         assert_eq!(run(&dir, unpack.whole_files()).unwrap(), "a\n");
     }

@@ -80,7 +80,7 @@ impl PeerClock {
     }
 }
 
-/// The reachable peers. Builds before format 5 tell no clock.
+/// The reachable peers.
 type Peers = [(NodeId, Option<PeerClock>)];
 
 /// The suspicion that the time in use is behind.

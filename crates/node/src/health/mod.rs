@@ -102,7 +102,7 @@ pub struct Monitor {
 #[derive(Default, Debug)]
 struct Peer {
     is_up: bool,
-    /// Its last vitals, and when they arrived. Builds before format 5 send none.
+    /// Its last vitals, and when they arrived.
     last: Option<(Time, Vitals)>,
     /// The time between its last two reports. It takes as long to learn that it should try its disk.
     interval: Duration,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_api::{Description, Op, Space, Target};
-use atoll_base::{Code, Failure, Feature, NodeId, ShardId};
+use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_raft::Role;
 use atoll_replica::{PeerBody, PeerMessage};
 
@@ -23,8 +23,7 @@ const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(3);
 impl Lane {
     pub(crate) fn update_full_disks(&mut self) {
         let (me, now, disks) = (self.turn.config.node, self.turn.now, &mut self.full_disks);
-        let is_full =
-            self.turn.disk_full.is_some() && self.turn.format.has(Feature::FullDiskAnnouncements);
+        let is_full = self.turn.disk_full.is_some();
         if is_full {
             disks.on_announcement(me, now);
         }
@@ -106,7 +105,6 @@ impl Replica {
         if self.has_full_member(turn)
             && deletes()
             && self.shard() != ShardId::SYSTEM
-            && turn.format.has(Feature::HistoryDrops)
             && self.lack_of_space(turn).is_some()
         {
             self.deleting_since = self.deleting_since.or(Some(self.revision()));

@@ -112,7 +112,7 @@ impl Lane {
     /// The times by which the lane decides whether a message is due, if its node has the time `wall`.
     #[must_use]
     pub fn stream_now(&self, wall: Timestamp) -> Now {
-        let earliest = Timestamp(wall.0.saturating_sub(self.turn.entry_dispute().earlier_ms));
+        let earliest = Timestamp(wall.0.saturating_sub(self.turn.clock.dispute.earlier_ms));
         Now { earliest, latest: wall }
     }
 

@@ -37,3 +37,35 @@ fn find_entry(log: &ShardLog, mut from: LogIndex) -> Option<LogIndex> {
     }
     None
 }
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::{BatchWriter, Command, Op, TxnOp, TxnStep};
+    use atoll_base::{Entry, EntryKind, ShardId, Term, Timestamp};
+    use atoll_storage::LogHardState;
+
+    use super::*;
+
+    /// Returns what is left of `loss` if the first entry of the log is a transaction of `levels`.
+    fn loss_after(loss: StoredLogLoss, levels: usize, applied: u64) -> Option<StoredLogLoss> {
+        let nest = |inner, _| TxnOp { then: vec![TxnStep::Txn(inner)], ..TxnOp::default() };
+        let mut batch = BatchWriter::new(Timestamp::default());
+        batch.push(&Command::anonymous(Op::Txn((1..levels).fold(TxnOp::default(), nest))));
+        let (kind, payload) = (EntryKind::Commands, batch.finish());
+        let mut log = ShardLog::new(ShardId(2), 1 << 20, None);
+        log.append(&[Entry { term: Term(1), index: LogIndex(1), kind, payload }]);
+        let hard_state = Some(LogHardState { log_loss: loss, ..LogHardState::default() });
+        let mut recovered =
+            RecoveredShard { hard_state, log, damaged: None, forgot: StoredLogLoss::None };
+        clear_false_loss(&mut recovered, LogIndex(applied));
+        recovered.hard_state.map(|it| it.log_loss)
+    }
+
+    #[test]
+    fn only_a_loss_that_such_an_entry_has_caused_is_cleared() {
+        let lost = StoredLogLoss::Entries;
+        assert_eq!(loss_after(lost, 9, 0), Some(StoredLogLoss::None));
+        assert_eq!(loss_after(lost, 8, 0), Some(lost), "every build could decode the entry");
+        assert_eq!(loss_after(lost, 9, 1), Some(lost), "the replica has passed the entry");
+    }
+}

@@ -4,7 +4,7 @@
 //! matches them changes no replicated state. So any member may supply it, however far behind or
 //! ahead that member is, and the repair needs no entry in the log.
 
-use atoll_base::{Feature, NodeId, Role, ShardId, cov_mark, injected_bug};
+use atoll_base::{NodeId, Role, ShardId, cov_mark, injected_bug};
 use atoll_cluster::Descriptor;
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::StateMachine;
@@ -26,7 +26,7 @@ impl Lane {
         output: &mut Output,
     ) {
         let Some(descriptor) = self.descriptor_here(shard) else { return };
-        if !self.turn.format.has(Feature::DamagedValues) || injected_bug!(DamagedValueNotFetched) {
+        if injected_bug!(DamagedValueNotFetched) {
             return;
         }
         let mut requests = Vec::new();

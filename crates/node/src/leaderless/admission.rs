@@ -1,7 +1,7 @@
 //! Checks of a request to a leaderless shard that don't depend on the replica's state.
 
 use atoll_api::{Expiry, KeyEnd, Write};
-use atoll_base::{Code, Failure, Feature, NodeId, Role, VersionVector};
+use atoll_base::{Code, Failure, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_replica::DiskState;
@@ -39,7 +39,6 @@ pub(super) fn admit(
         turn.check_disk().map_err(|failure| failure.with_leader(Some(next)))?;
     }
     if let LeaderlessOp::ExpiringWrite(writes, expiry) = request.op.plain() {
-        turn.format.require_feature(Feature::ExpiryTimes)?;
         if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
             let text = "only puts take a TTL: counters and sets don't expire";
             return Err(Failure::new(Code::InvalidArgument, text));

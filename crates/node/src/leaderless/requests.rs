@@ -23,9 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, Replaces, Write, WritesWriter};
-use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, Retry, Timestamp, VersionVector, injected_bug,
-};
+use atoll_base::{Code, Epoch, Failure, Happened, Retry, Timestamp, VersionVector, injected_bug};
 use atoll_cluster::{
     AnswerForm, ConfirmedMembers, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse,
     LeaderlessResult, ResponseBody,
@@ -264,11 +262,7 @@ impl Running {
             return Ok(Next::Wait(Stage::Deferred(writes)));
         }
         self.check_versions(&writes, turn)?;
-        if deletes {
-            turn.check_format_is_current()?;
-        }
-        // Without this feature, a delete removes only values.
-        if !deletes || !turn.format.has(Feature::CounterAndSetDeletes) {
+        if !deletes {
             return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
         }
         let mut visits = Visits::default();
@@ -295,9 +289,7 @@ impl Running {
             if count == 1 {
                 return Ok(Next::Write(logged, rest));
             }
-            let is_over_budget = turn.format.has(Feature::WorkBudgets)
-                && visits.exceed(&turn.config.limits.state_machine);
-            if rest.is_some() || is_over_budget {
+            if rest.is_some() || visits.exceed(&turn.config.limits.state_machine) {
                 let text = "delete refused: its range has too many keys, counters or elements for \
                             one update; send it without other writes";
                 return Err(Failure::new(Code::TooLarge, text));
@@ -333,14 +325,10 @@ impl Running {
             let Write::Put { key, replaces: Replaces::These(read), .. } = write else { continue };
             let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
             let read: BTreeSet<_> = read.iter().collect();
-            let mut count = row.versions().iter().filter(|it| !read.contains(&it.id)).count();
-            let mut pending = 0;
-            if turn.format.has(Feature::WorkBudgets) {
-                let earlier = earlier_puts.entry(key).or_insert(0_usize);
-                count += *earlier;
-                *earlier += 1;
-                pending = self.requests.pending_versions(key);
-            }
+            let count = row.versions().iter().filter(|it| !read.contains(&it.id)).count();
+            let earlier = earlier_puts.entry(key).or_insert(0_usize);
+            let (count, pending) = (count + *earlier, self.requests.pending_versions(key));
+            *earlier += 1;
             if count >= VERSIONS_MAX {
                 let text = format!(
                     "key \"{}\" has {count} other versions, limit {VERSIONS_MAX}: read it again or \
@@ -456,8 +444,7 @@ impl Running {
     /// Makes updates of the queued writes, of about `entry_bytes_max` each.
     fn append(&mut self, queued: Vec<(Caller, Vec<LoggedWrite>)>, turn: &mut TurnContext) {
         let (mut queued, id) = (queued.into_iter(), self.group.id());
-        let keeps_zero =
-            turn.format.has(Feature::ExactCounterDeletes) && !injected_bug!(CounterDeletedTwice);
+        let keeps_zero = !injected_bug!(CounterDeletedTwice);
         while queued.len() > 0 {
             let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
             let mut callers = Vec::with_capacity(queued.len());
@@ -497,7 +484,7 @@ fn damaged(error: &MachineError) -> Failure {
     let failure = Failure::new(Code::Damaged, text_of(error));
     match error {
         // A node does not return this while it can fetch the value from another voter.
-        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
+        MachineError::DamagedValue { .. } => failure.with_retry(Retry::Never),
         _ => failure,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, Feature, LogIndex, NodeId, ShardId, Time, VersionVector};
+use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time, VersionVector};
 use atoll_cluster::{Descriptor, ReportedState};
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
@@ -168,7 +168,6 @@ impl Running {
         unfinished: Option<Bytes>,
         turn: &mut TurnContext,
     ) {
-        let unfinished = unfinished.filter(|_| turn.format.has(Feature::UnfinishedUpdates));
         let has_changed = if self.stores_next_update { has_advanced } else { unfinished.is_some() };
         if has_changed {
             self.stores_next_update = unfinished.is_some();

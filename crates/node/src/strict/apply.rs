@@ -129,7 +129,7 @@ impl Replica {
             Some(_failed) => None,
             None => self.inline_rows_max(turn),
         };
-        let gives_up_values = self.may_give_up_values(turn);
+        let gives_up_values = self.may_give_up_values();
         let shard = self.shard();
         let term = self.group.core().term();
         let members_since = self.group.core().membership_index();

@@ -38,7 +38,7 @@ impl Replica {
             return Ok(());
         }
         let text = "the same change of in-sync records is waiting for its commit";
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+        Err(Failure::new(Code::Overloaded, text).with_retry(Retry::Never))
     }
 
     /// Remembers the requests for in-sync records in a command that is about to be queued.

@@ -8,7 +8,7 @@
 //! * **CATCH-UP-1** A replica gets one snapshot, whoever leads meanwhile, as long as its sender runs
 //!   and the log stays within its limit.
 
-use atoll_base::{Entry, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Entry, LogIndex, NodeId, Role, ShardId, injected_bug};
 use atoll_raft::{Body, Progress, SendState};
 use atoll_replica::{DiskState, PeerBody, PeerMessage};
 
@@ -226,16 +226,13 @@ impl Replica {
         if lag.left_bytes.is_none() {
             turn.sizes_wanted.insert(shard);
         }
-        if lag.copies > 1
-            && self.outgoing.contains_key(&node)
-            && turn.format.has(Feature::SharedLogHolds)
-        {
+        if lag.copies > 1 && self.outgoing.contains_key(&node) {
             turn.sink.send(node, PeerMessage { shard, epoch, body: PeerBody::HasSpareCopy });
         }
     }
 
     fn announce_need(&self, node: NodeId, first: Option<LogIndex>, turn: &mut TurnContext) {
-        if !turn.format.has(Feature::SharedLogHolds) || injected_bug!(LogHoldNotShared) {
+        if injected_bug!(LogHoldNotShared) {
             return;
         }
         let (shard, epoch) = (self.shard(), self.group.epoch());

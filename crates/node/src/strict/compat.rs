@@ -1,12 +1,7 @@
 //! What a request needs while its cluster has an older format, or its shard has older rules, as a
 //! new shard has too.
-//!
-//! The removal of a field can go once every supported format has its feature.
 
-use std::sync::Arc;
-
-use atoll_api::{Command, IntentOp, Op};
-use atoll_base::{ClusterFormat, Code, Failure, Feature};
+use atoll_base::{ClusterFormat, Code, Failure};
 
 use super::replica::Replica;
 use crate::turn::TurnContext;
@@ -35,37 +30,5 @@ impl Replica {
         }
         let text = format!("node {} may not know the cluster's format yet", turn.config.node);
         Failure::new(Code::Overloaded, text)
-    }
-}
-
-/// Removes the owners that older replicas could not read. The command is applied without them.
-#[inline]
-pub(super) fn remove_owners(
-    command: &mut Command,
-    user: &mut Option<Arc<str>>,
-    format: ClusterFormat,
-) {
-    if !format.has(Feature::ResourceOwners) {
-        *user = None;
-    }
-    if !format.has(Feature::LeaseOwners) {
-        command.op.replace_owner(|| None);
-    }
-}
-
-/// Removes the other fields that older replicas could not read.
-#[inline]
-pub(super) fn remove_newer_fields(command: &mut Command, format: ClusterFormat) {
-    if !format.has(Feature::CommitTimes) {
-        // The transaction commits without a time.
-        match &mut command.op {
-            Op::Intent(IntentOp::Commit { after, .. }) => *after = None,
-            Op::CommitOnce(commit) => commit.after = None,
-            _ => {}
-        }
-    }
-    if !format.has(Feature::RequestChecksums) {
-        // A reused id then gets its first reply.
-        command.remove_checksums();
     }
 }

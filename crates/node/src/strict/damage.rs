@@ -22,9 +22,7 @@ use atoll_api::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_api::{
     BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MergeOp, Op, Proposer, StreamOp,
 };
-use atoll_base::{
-    Code, Entry, EntryKind, Failure, Feature, LogIndex, NodeId, Retry, Time, injected_bug,
-};
+use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, NodeId, Retry, Time, injected_bug};
 use atoll_cluster::RequestBody;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_raft::{Progress, Role, SendState};
@@ -84,10 +82,9 @@ impl Replica {
     }
 
     /// Whether commands may treat a damaged value as lost (DAMAGE-6).
-    pub(super) fn may_give_up_values(&self, turn: &TurnContext) -> bool {
+    pub(super) fn may_give_up_values(&self) -> bool {
         let core = self.group.core();
-        turn.format.has(Feature::DamagedValues)
-            && core.membership().can_lead(core.id())
+        core.membership().can_lead(core.id())
             && self.data_peers().next().is_none()
             && !injected_bug!(DamagedValueStopsReplica)
     }
@@ -107,7 +104,7 @@ impl Replica {
         };
         let is_replayed = self.is_replayed(entry);
         let needs_damaged_data = error.is_table_damage() || is_replayed && error.is_damage();
-        let has_no_remedy = needs_damaged_data && self.may_give_up_values(turn);
+        let has_no_remedy = needs_damaged_data && self.may_give_up_values();
         let is_skipped = has_no_remedy && self.try_skip(entry, place, work, turn.now);
         if has_no_remedy && !is_skipped {
             let mut reason = text_of(error);
@@ -214,7 +211,7 @@ impl Replica {
              what can be read, then drop and restore the keyspace",
             self.shard()
         );
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
+        Err(Failure::new(Code::Damaged, text).with_retry(Retry::Never))
     }
 
     /// What its status shows as the cause of a wait.
@@ -246,9 +243,6 @@ impl Replica {
     ) -> Result<(), String> {
         for value in values {
             let kept = || format!("a value is damaged: {}", value.reason);
-            if !turn.format.has(Feature::DamagedValues) {
-                return Err(kept());
-            }
             let stored = match turn.engine.get(value.tree, &value.key) {
                 Err(EngineError::DamagedValue(now))
                     if self.data_peers().all(|it| self.lacks_data(it)) =>

@@ -51,7 +51,7 @@ impl WriteDelay {
         }
         if now < self.free_at {
             let failure = Failure::new(Code::Overloaded, "writes were delayed a moment ago");
-            return Err(Failure { retry: Retry::After(self.free_at.since(now)), ..failure });
+            return Err(failure.with_retry(Retry::After(self.free_at.since(now))));
         }
         (self.began_at, self.until) = (now, Some(now.after(time)));
         self.free_at = now.after(time * SHARE);

@@ -104,7 +104,7 @@ impl HistoryHolds {
                      revision {held}, for {seconds} s at least"
                 );
                 let retry = Retry::After(Duration::from_secs(1));
-                Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
+                Err(Failure::new(Code::Overloaded, text).with_retry(retry))
             }
             _ => Ok(()),
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::{HistoryLimits, ShardHistory};
-use atoll_base::{Feature, Revision, Timestamp};
+use atoll_base::{Revision, Timestamp};
 use atoll_cluster::ShardOptions;
 use atoll_state_machine::StateMachine;
 
@@ -43,9 +43,7 @@ impl<'a> HistoryPolicy<'a> {
             (None, 0) => {
                 (limits.revisions, limits.bytes) =
                     (Some(node.history_revisions), node.history_bytes);
-                if turn.format.has(Feature::UndoWindows) {
-                    undo_window = node.undo_window;
-                }
+                undo_window = node.undo_window;
             }
             (None, ShardOptions::ALL_HISTORY..) => {}
             (None, revisions) => limits.revisions = Some(revisions),

@@ -16,10 +16,7 @@ impl Replica {
         }
         self.note_delete(&Op::ExpireKeys, turn);
         let stamp = turn.expiry_time();
-        // Before format 6, an entry has no other time than its stamp.
-        self.note_dispute_support(turn);
-        let has_dispute = turn.writes_disputes();
-        let mut batch = BatchWriter::new(if has_dispute { turn.wall } else { stamp });
+        let mut batch = BatchWriter::new(turn.wall);
         batch.push(&Command::anonymous(Op::ExpireKeys));
         let entry = self.propose(vec![batch.finish()], turn).ok();
         let revision_before = self.revision();

@@ -31,7 +31,7 @@ impl Replica {
     pub(super) fn start_large_entry(&mut self, entry: Entry, turn: &mut TurnContext) {
         let ReplicaState::Serving(original) = &self.condition else { return };
         let original = Arc::clone(original);
-        let is_replayed = self.may_give_up_values(turn) && Some(entry.term) != self.led();
+        let is_replayed = self.may_give_up_values() && Some(entry.term) != self.led();
         let members_since = self.group.core().membership_index();
         // A prepared batch is flushed at once, before the history of a delete could be dropped.
         let has_space = turn.disk_full.is_none();

@@ -121,7 +121,7 @@ impl LockWaiters {
     ) -> Result<(), Failure> {
         let at_limit = |text: String| {
             let retry = Retry::After(Duration::from_secs(1));
-            Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
+            Err(Failure::new(Code::Overloaded, text).with_retry(retry))
         };
         if self.observed.len() >= max {
             return at_limit(format!("{max} calls observe elections, which is the limit"));

@@ -22,7 +22,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::BatchWriter;
-use atoll_base::{Code, Failure, Feature, LogIndex, NodeId};
+use atoll_base::{Code, Failure, LogIndex, NodeId};
 use atoll_cluster::report::with_silent_nodes;
 use atoll_cluster::{ConfirmedMembers, Descriptor, ResponseBody};
 use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
@@ -114,8 +114,8 @@ impl Replica {
         if self.group.core().in_sync_shortage().is_some() {
             self.group.limit_uncommitted_bytes(usize::MAX);
         }
-        let probe = BatchWriter::new(self.latest_stamp(turn)).finish();
-        let proposed = self.propose_stamped(vec![probe], turn);
+        let probe = BatchWriter::new(turn.wall).finish();
+        let proposed = self.propose(vec![probe], turn);
         self.group.limit_uncommitted_bytes(turn.config.raft.uncommitted_bytes_max);
         // A rejected proposal is repeated with the next heartbeat.
         if let Ok((term, index)) = proposed {
@@ -124,9 +124,7 @@ impl Replica {
     }
 
     fn propose_members(&mut self, mut target: Membership, turn: &mut TurnContext) {
-        if turn.format.has(Feature::MembershipEpochs) {
-            target.epoch = self.descriptor.epoch;
-        }
+        target.epoch = self.descriptor.epoch;
         let shard = self.shard();
         self.group.step(turn.now, Input::ChangeMembership(target.clone()), &mut turn.sink);
         let outcome = self.group.output().proposal.take();

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::{Code, Failure, Feature, LogIndex, NodeId, ShardId};
+use atoll_base::{Code, Failure, LogIndex, NodeId, ShardId};
 use atoll_raft::{Body, Input, Message};
 
 use super::replica::Replica;
@@ -44,12 +44,11 @@ impl Replica {
     }
 
     /// Saves the commit notices of clients' entries, on a busy lane and in a quick series of writes.
-    /// Nodes follow the catalog, and followers of builds before [`Feature::DeferredCommitNotices`]
-    /// don't say that they have watches.
+    /// Those of shard 1 are never saved, because nodes follow the catalog.
     pub(crate) fn defer_commit_notices(&mut self, first: LogIndex, turn: &mut TurnContext) {
         let interval = turn.config.raft.heartbeat_interval;
         let is_busy = turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval);
-        if !turn.format.has(Feature::DeferredCommitNotices) || self.shard() == ShardId::SYSTEM {
+        if self.shard() == ShardId::SYSTEM {
             return;
         }
         match is_busy {
@@ -67,7 +66,6 @@ impl Replica {
         }
         let is_known = |(term, until)| term == core.term() && turn.now < until;
         if let Some(leader) = core.leader()
-            && turn.format.has(Feature::DeferredCommitNotices)
             && !self.commits_awaited.is_some_and(is_known)
         {
             let until = turn.now.after(turn.config.raft.election_timeout_min);

@@ -337,22 +337,10 @@ impl Replica {
     }
 
     /// Proposes one entry per payload. Returns the term and index of the first.
-    pub(crate) fn propose(
-        &mut self,
-        payloads: Vec<Bytes>,
-        turn: &mut TurnContext,
-    ) -> Result<(Term, LogIndex), Failure> {
-        if self.latest_stamp(turn) < turn.wall {
-            return Err(turn.time_disputed());
-        }
-        self.propose_stamped(payloads, turn)
-    }
-
-    /// Proposes payloads whose stamps are at most [`Self::latest_stamp`].
     ///
     /// All commands enter the log here. An entry that can't be decoded would stop every replica for
     /// good, so it is rejected.
-    pub(super) fn propose_stamped(
+    pub(crate) fn propose(
         &mut self,
         payloads: Vec<Bytes>,
         turn: &mut TurnContext,
@@ -370,7 +358,7 @@ impl Replica {
             return Err(Failure::new(Code::Overloaded, text));
         }
         let payloads: Vec<_> =
-            payloads.into_iter().map(|it| turn.entry_dispute().add_to(it)).collect();
+            payloads.into_iter().map(|it| turn.clock.dispute.add_to(it)).collect();
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
         let outcome = self.group.output().proposal.take();

@@ -15,10 +15,7 @@ use atoll_api::{
     LockOp, Op, Place, Proposer, Reply, StepTarget, StreamOp, Target, TxnOp, TxnStep, Wait,
     stream_home,
 };
-use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Retry, Rng, ShardId, Time,
-    injected_bug,
-};
+use atoll_base::{Code, Epoch, Failure, LeaseId, NodeId, Retry, Rng, ShardId, Time, injected_bug};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
     Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
@@ -28,7 +25,6 @@ use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::INTENT_BYTES_MAX;
 use bytes::Bytes;
 
-use super::compat;
 use super::reads::ReadOp;
 use super::replica::{Replica, ReplicaState, not_leader};
 use crate::calendar::Calendar;
@@ -69,7 +65,6 @@ impl Replica {
         let mut user = None;
         if let RequestBody::Command(command) = &mut request.body {
             user = command.op.take_user();
-            compat::remove_owners(command, &mut user, turn.format);
         }
         if let RequestBody::Status = request.body {
             return turn.answer_status(caller, self.status(turn.config.node));
@@ -103,7 +98,6 @@ impl Replica {
             return;
         }
         self.load.on_request(&request.body);
-        self.note_dispute_support(turn);
         self.dispatch(caller, user, request.body, turn);
     }
 
@@ -250,7 +244,6 @@ impl Replica {
         if let Op::Lease(LeaseOp::Revoke { id }) = command.op {
             self.timers.note_ending(id, turn.now);
         }
-        compat::remove_newer_fields(&mut command, turn.format);
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {
@@ -362,7 +355,7 @@ impl Replica {
     }
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
-        check_list(&request.body, turn.format)?;
+        check_list(&request.body)?;
         match &request.body {
             RequestBody::Command(command) => self.check_command(command, turn),
             RequestBody::Get { key, .. }
@@ -516,9 +509,7 @@ impl Replica {
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
-        let (max, setting) = if self.shard() == ShardId::SYSTEM
-            && turn.format.has(Feature::LargeCatalogTransactions)
-        {
+        let (max, setting) = if self.shard() == ShardId::SYSTEM {
             (CATALOG_TXN_PARTS_MAX, "keyspace system")
         } else {
             (turn.config.limits.txn_parts_max, "txn_ops_max")
@@ -649,15 +640,12 @@ impl Replica {
 }
 
 /// Refuses a list that is too long for one turn.
-fn check_list(body: &RequestBody, format: ClusterFormat) -> Result<(), Failure> {
+fn check_list(body: &RequestBody) -> Result<(), Failure> {
     let (unit, count, max) = match body {
         RequestBody::KeepAlive { leases } => ("leases", leases.len(), KEPT_LEASES_MAX),
         RequestBody::Check { compares } => ("compares", compares.len(), CHECKED_COMPARES_MAX),
         _ => return Ok(()),
     };
-    if !format.has(Feature::WorkBudgets) {
-        return Ok(());
-    }
     limit("request", unit, count as u64, max, "fixed")
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{Command, HistoryOp, IntentOp, LockReply, MergeOp, Op, Reply, Target};
-use atoll_base::{Code, Epoch, Failure, Feature, Happened, LogIndex, Time, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, Time, injected_bug};
 use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
 use atoll_cluster::{RequestBody, StreamQuery};
 use atoll_state_machine::OwnWork;
@@ -42,7 +42,7 @@ impl Replica {
             return true;
         }
         // Otherwise the split or merge would move all of the history in one entry.
-        let moves = turn.format.has(Feature::ChangeSegments) && !state_machine.is_closed();
+        let moves = !state_machine.is_closed();
         let (moved, epoch) = (leaving.filter(|_| moves).cloned(), self.descriptor.epoch);
         let must_move =
             moved.as_ref().is_some_and(|it| !state_machine.has_moved_changes(it, epoch));

@@ -76,7 +76,7 @@ impl Replica {
             true => self.retention.has_noted_holds,
             false => has_rules && is_current && state_machine.may_have_holds(),
         };
-        if is_noted != has_holds && (has_rules || turn.format.has(Feature::HoldNotes)) {
+        if is_noted != has_holds {
             let entry = self.propose_op(Op::History(HistoryOp::NoteHolds(has_holds)), turn)?;
             (self.retention.holds_noted, self.retention.has_noted_holds) = (Some(entry), has_holds);
         }
@@ -132,7 +132,6 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
         revision == state_machine.revision()
             && Some(state_machine.applied_term()) == self.led()
-            && turn.format.has(Feature::CompactionOfLastChange)
             && self.timers.history.limit(revision.next(), turn.now) > revision
             && state_machine
                 .has_large_last_change(&*turn.engine.view(), knobs::last_change_bytes_max())
@@ -157,7 +156,7 @@ impl Replica {
         let (count, shard) = (self.state_machine()?.mark_count(), self.shard());
         let state = &mut self.retention;
         state.fewest_marks = state.fewest_marks.min(count);
-        if count < knobs::swept_marks_min() || !turn.format.has(Feature::MarkSweeps) {
+        if count < knobs::swept_marks_min() {
             return None;
         }
         let has_grown =

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{BatchWriter, HistoryOp, Op};
-use atoll_base::{Failure, Feature, Time, Timestamp};
+use atoll_base::{Failure, Time};
 use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::replica::Replica;
@@ -32,25 +32,10 @@ impl Replica {
         if must_wait { Err(turn.time_disputed()) } else { Ok(()) }
     }
 
-    /// A node that has missed an upgrade must not end delays by the later of two possible times.
-    pub(super) fn note_dispute_support(&self, turn: &mut TurnContext) {
-        let before = Feature::UnreliableDates.format_before();
-        turn.shard_takes_disputes |= turn.format <= before
-            && self.state_machine().is_some_and(|it| it.has_rules_beyond(before));
-    }
-
-    /// The latest stamp that a new entry may have. That is the earlier of two possible times while
-    /// an entry that is yet to be applied may show that new ones should carry both.
-    pub(super) fn latest_stamp(&self, turn: &mut TurnContext) -> Timestamp {
-        self.note_dispute_support(turn);
-        let is_unsure = !turn.writes_disputes() && self.has_inherited_entries();
-        if is_unsure { turn.clock.earliest() } else { turn.wall }
-    }
-
     /// Proposes an empty entry if the shard needs one to judge its dates. Returns when to look again.
     pub(super) fn check_dates(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let state_machine = self.state_machine().filter(|it| it.has_suspect_dates())?;
-        let next = state_machine.next_date_check(turn.entry_dispute());
+        let next = state_machine.next_date_check(turn.clock.dispute);
         if let Some(at) = next.filter(|at| *at > turn.wall) {
             return Some(wake_after(at.0 - turn.wall.0, turn));
         }
@@ -62,7 +47,7 @@ impl Replica {
     }
 
     pub(super) fn is_date_check_due(&self, turn: &TurnContext) -> bool {
-        let next = self.state_machine().and_then(|it| it.next_date_check(turn.entry_dispute()));
+        let next = self.state_machine().and_then(|it| it.next_date_check(turn.clock.dispute));
         next.is_some_and(|at| at <= turn.wall)
     }
 
@@ -95,7 +80,6 @@ impl Replica {
     /// How far the shard's time is ahead of the node's, if that needs a correction.
     fn time_ahead_ms(&self, turn: &TurnContext) -> Option<u64> {
         let ahead_ms = self.state_machine()?.time().0.saturating_sub(turn.wall.0);
-        (ahead_ms > TIME_AHEAD_MAX_MS && turn.format.has(Feature::TimeCorrections))
-            .then_some(ahead_ms)
+        (ahead_ms > TIME_AHEAD_MAX_MS).then_some(ahead_ms)
     }
 }

@@ -169,7 +169,7 @@ impl Watches {
             state_machine.shard()
         );
         let retry = Retry::After(Duration::from_secs(1));
-        Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
+        Err(Failure::new(Code::Overloaded, text).with_retry(retry))
     }
 
     pub(crate) fn cancel(&mut self, origin: CallerId, call: u64) {
@@ -199,7 +199,7 @@ impl Watches {
                     // An idle watch would resume from its last event, which may be compacted.
                     watcher.send_progress(self.hub.through(), turn);
                 }
-                // Nothing that it needs is compacted, so it resumes. Clients of format 1 stop.
+                // Nothing that it needs is compacted, so it resumes.
                 let compacted = watcher.through.next();
                 turn.answer(watcher.caller, ResponseBody::WatchCompacted { compacted });
             }

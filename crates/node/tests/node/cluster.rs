@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::lanes::{Cluster, DATA, SECOND};
-use atoll_api::{Command, CommandId, Expiry, KeyEnd, Op, PutOp};
+use atoll_api::{Command, CommandId, KeyEnd, Op, PutOp, TxnOp, TxnStep};
 use atoll_base::{ClientId, ClusterFormat, Code, Epoch, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
@@ -61,8 +61,8 @@ fn old_leader_catches_up_after_failover() {
 fn new_leader_that_missed_an_upgrade_asks_for_a_retry() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     let put = PutOp { key: "k".into(), ..PutOp::default() };
-    let with_ttl = Op::ExpiringPut(put, Expiry::After(60_000));
-    let request = RequestBody::Command(Command::anonymous(with_ttl));
+    let newest = Op::EtcdRangeTxn(TxnOp { then: vec![TxnStep::Put(put)], ..TxnOp::default() });
+    let request = RequestBody::Command(Command::anonymous(newest));
     cluster.ask_leader(DATA, &request).unwrap();
     let old = cluster.leader(DATA);
     for node in (1..=3).map(NodeId).filter(|node| *node != old) {

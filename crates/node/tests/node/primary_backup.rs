@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use atoll_api::{Command, KeyEnd, Op, PutOp};
-use atoll_base::{ClusterFormat, Code, Failure, InSyncRecord, NodeId, ShardId};
+use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody, WatchSpec};
 use atoll_node::health::Health;
@@ -318,13 +318,8 @@ fn dead_primary_is_replaced_below_min_in_sync() {
 }
 
 #[test]
-fn dead_primary_is_replaced_in_format_5_while_the_time_is_disputed() {
+fn dead_primary_is_replaced_while_the_time_is_disputed() {
     let mut cluster = Cluster::new(5, Maintenance::default());
-    cluster.format_max = ClusterFormat::V5;
-    for node in (1..=5).map(NodeId) {
-        cluster.crash(node);
-        cluster.start(node);
-    }
     cluster.run(3 * SECOND);
     let (mut cluster, [primary, backup, new, ..]) = add_shard(cluster, 2, 2);
     // The backup inherits an entry that it can't commit alone.

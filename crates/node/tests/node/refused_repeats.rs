@@ -2,10 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_api::increment::Increment;
-use atoll_api::{Command, CommandId, Op, PutOp, Reply};
+use atoll_api::{Command, CommandId, Op, PutOp, Reply, TxnOp, TxnStep};
 use atoll_base::{
-    ClientId, ClusterFormat, Code, Epoch, Failure, Feature, Happened, NodeId, Sequence, ShardId,
-    Time,
+    ClientId, ClusterFormat, Code, Epoch, Failure, Happened, NodeId, Sequence, ShardId, Time,
 };
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, plan};
 use atoll_node::{Input, Maintenance};
@@ -133,7 +132,12 @@ fn replaced_leader_does_not_refuse_what_its_successor_has_applied() {
 #[test]
 fn replaced_leader_that_missed_an_upgrade_does_not_refuse_an_applied_write() {
     let mut cluster = Cluster::new(3, Maintenance::default());
-    cluster.format_max = Feature::Increments.format_before();
+    cluster.format_max = ClusterFormat::OLDEST;
+    let increment = |client| {
+        let then = vec![TxnStep::Increment(Increment::new("n", 1))];
+        let op = Op::EtcdRangeTxn(TxnOp { then, ..TxnOp::default() });
+        RequestBody::Command(Command { id: Some(first_id(client)), op })
+    };
     for node in (1..=3).map(NodeId) {
         cluster.crash(node);
         cluster.start(node);
@@ -151,11 +155,12 @@ fn replaced_leader_that_missed_an_upgrade_does_not_refuse_an_applied_write() {
         node.is_up = node.id != old;
         node.inputs.push(Input::Format(ClusterFormat::NEWEST));
     }
-    cluster.ask_leader(DATA, &increment(1)).unwrap();
+    let first = cluster.ask_leader(DATA, &increment(1)).unwrap();
     cluster.nodes.get_mut(&old).unwrap().is_up = true;
     let repeat = cluster.call(old, DATA, increment(1));
     assert_eq!(cluster.answer(repeat).unwrap_err().code, Code::NotLeader);
-    assert_counted_once(&mut cluster, DATA);
+    let repeated = cluster.ask_leader(DATA, &increment(1)).unwrap();
+    assert_eq!(format!("{repeated:?}"), format!("{first:?}"));
 }
 
 #[test]

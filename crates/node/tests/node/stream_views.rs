@@ -4,7 +4,7 @@
 
 use atoll_api::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
 use atoll_api::{Command, KeyRange, Op, StreamOp, StreamOptions};
-use atoll_base::{ClusterFormat, Code, Failure, NodeId};
+use atoll_base::{Code, Failure, NodeId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
 
@@ -17,9 +17,6 @@ fn create(cluster: &mut Cluster, name: &'static str) {
 
 fn with_stream() -> Cluster {
     let mut cluster = Cluster::new(3, Maintenance::default());
-    for node in cluster.nodes.values_mut() {
-        node.inputs.push(Input::Format(ClusterFormat::V4));
-    }
     create(&mut cluster, "a");
     cluster
 }

@@ -39,6 +39,7 @@ pub struct NodeConfig {
     pub tls: Option<Tls>,
     pub tls_allow_anonymous: bool,
     pub insecure_listen: bool,
+    pub upgrade_data: bool,
     pub lanes: u16,
     pub worker_threads: usize,
     pub log_level: String,
@@ -326,6 +327,15 @@ pub(crate) const SETTINGS: &[Setting] = &[
             Ok(())
         },
     ),
+    Setting {
+        name: "upgrade_data",
+        default: Some("false"),
+        allowed: "true or false",
+        about: "Open a data folder from before the previous release. Stop all nodes first. \
+                Earlier versions can then no longer open the folder.",
+        kind: Kind::Switch,
+        set: |c, v| value::switch(v).map(|it| c.upgrade_data = it),
+    },
     setting(
         "cluster_name",
         Some("atoll"),

@@ -43,7 +43,9 @@ pub struct Readiness {
 impl Readiness {
     /// Whether the node can serve clients: it has the catalog and receives updates.
     pub fn is_ready(&self) -> bool {
-        self.is_bootstrapped && !self.is_unmarked && (self.has_leader || self.is_followed)
+        // Clients refuse the catalog of an earlier release until its leader has upgraded it.
+        let has_catalog = self.is_bootstrapped && self.format >= ClusterFormat::OLDEST;
+        has_catalog && !self.is_unmarked && (self.has_leader || self.is_followed)
     }
 }
 
@@ -90,7 +92,7 @@ impl CatalogView {
             is_followed: false,
             is_removed: false,
             is_id_taken: false,
-            format: ClusterFormat::FIRST,
+            format: ClusterFormat::OLDEST,
         };
         Self {
             node,

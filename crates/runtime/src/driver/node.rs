@@ -43,7 +43,7 @@ use super::node_context::{LocalCaller, NodeContext, PeerInbox};
 use super::queues::lanes::Lanes;
 use super::queues::mailbox::Mailbox;
 use super::queues::response_router::ResponseRouter;
-use super::subjects::Subjects;
+use super::subjects::{SubjectLinks, Subjects};
 use super::threads::{self, Running};
 use crate::config::NodeConfig;
 use crate::diagnostics::Diagnostics;
@@ -127,10 +127,16 @@ impl Node {
     ) -> Result<(Self, Registry), StartError> {
         let folder = Arc::new(DataFolder::open(&config.data)?);
         let Identified { identity, is_verified } = identity(config, &folder).await?;
+        folder.check_format(identity, config.upgrade_data)?;
         let generation = generation::load(folder.path())?;
         let reserve =
             DiskReserve::open(folder.path(), config.disk_reserve_bytes, config.wal_segment_bytes);
+        // After the reserve, which makes room on a full disk.
+        let identity = folder.upgrade(identity)?;
         let opened = open(folder.path(), config, identity)?;
+        // A new folder gets its format before any data.
+        let identity = Identity { format: identity.format.max(ClusterFormat::OLDEST), ..identity };
+        folder.raise_format(identity.format, identity.founding)?;
         if !is_verified && !opened.recovered.shards.is_empty() {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
@@ -156,6 +162,7 @@ impl Node {
             ctx.links.generations().set_own(generation);
         }
         ctx.set_format(identity.format);
+        ctx.links.carry_subjects(Arc::new(SubjectLinks(ctx.subjects.clone())));
         let initial_members = match identity.origin {
             Origin::Bootstrapped => initial_members(config),
             Origin::Joined => Vec::new(),
@@ -356,7 +363,7 @@ async fn begin(
     }
     tokio::join!(
         bootstrap_catalog(ctx.clone(), initial_members),
-        founding::add_after_upgrade(&ctx),
+        founding::upgrade_catalog(&ctx),
         founding::stop_if_replaced(&ctx, nodes),
         founding::stop_if_id_is_taken(&ctx),
         generation::maintain(&ctx, &folder),
@@ -380,8 +387,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     let (engine_path, log_path) = (path.join("engine"), path.join("log"));
     let has_files =
         |path: &Path| atoll_storage::disk::own_entries(path).is_ok_and(|files| !files.is_empty());
-    // A folder begins with format 1, which only a running node raises.
-    let is_log_lost = identity.format > ClusterFormat::FIRST && !has_files(&log_path);
+    let is_log_lost = !identity.is_new() && !has_files(&log_path);
     if is_log_lost && !has_files(&engine_path) {
         return Err(StartError::LostLog { path: log_path.display().to_string() });
     }
@@ -389,7 +395,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
-        format: identity.format,
+        format: identity.format.max(ClusterFormat::OLDEST),
         ..LsmOptions::default()
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;

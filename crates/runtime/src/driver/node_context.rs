@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_api::{Event, HistoryOp, Op};
-use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId, LaneId, NodeId, ShardId, Time};
+use atoll_api::Event;
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_replica::{PeerMessage, Vitals};
@@ -117,14 +117,6 @@ impl NodeContext {
         let result = self.erasures.request();
         self.log.nudge();
         result.await
-    }
-
-    /// The command for a compaction by etcd's clients or settings.
-    pub fn etcd_compaction(&self, revision: atoll_base::Revision) -> Op {
-        match self.catalog.with(Catalog::format).has(Feature::EtcdCompactions) {
-            true => Op::History(HistoryOp::CompactForEtcd(revision)),
-            false => Op::Compact { revision },
-        }
     }
 
     /// Whether the node has begun to shut down.

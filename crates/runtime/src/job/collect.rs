@@ -17,7 +17,6 @@ use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use atoll_base::Feature;
 use atoll_client::{
     Client, Code, Failure, JobId, JobResults, KeyValue, Keys, KeyspaceSpec, LoadData, Loader,
     NodeId, Revision,
@@ -181,12 +180,9 @@ impl OutputKeyspace<'_> {
     fn load(&self, name: &str) -> Result<(), JobError> {
         let keyspace = self.client.keyspace(name);
         let loader = self.runtime.block_on(keyspace.loader(Revision(3))).map_err(refused)?;
-        // Nodes of older builds lack the call, and the parts of map tasks have no ranges.
+        // The parts of map tasks have no ranges.
         let has_ranges = self.parts.len() == self.cuts.len() + 1;
-        if has_ranges
-            && self.client.catalog().format().has(Feature::JobLoadsAtNodes)
-            && self.load_at_nodes(loader.revision())?
-        {
+        if has_ranges && self.load_at_nodes(loader.revision())? {
             return Ok(());
         }
         self.load_here(&loader)

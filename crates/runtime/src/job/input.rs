@@ -218,11 +218,7 @@ impl PreparedJob {
             }
             let checksum = self.checksums.get(at);
             if !file.is_here(folder) && !checksum.is_some_and(|it| file.has_grown(folder, *it)) {
-                let hint = match checksum {
-                    Some(_) => "",
-                    None => "; files that grow need cluster format 3: run atoll cluster upgrade",
-                };
-                return Err(format!("{} was changed after the job was submitted{hint}", file.name));
+                return Err(format!("{} was changed after the job was submitted", file.name));
             }
         }
         Ok(())

@@ -111,7 +111,7 @@ impl Resource {
             Self::Dispatchers => of_jetstream("consumer"),
             Self::Pulls => of_jetstream("pull request"),
         };
-        Failure { retry: RETRY, ..failure }
+        failure.with_retry(RETRY)
     }
 }
 

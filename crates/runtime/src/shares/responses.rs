@@ -286,7 +286,7 @@ fn failure(body: &ResponseBody, held: usize, limit: usize, holder: Holder) -> Fa
         return Failure::new(code, text);
     }
     let failure = Failure::new(code, format!("{text}, and its {} has its share", holder.kind()));
-    if code == Code::Overloaded { Failure { retry: SHARE_RETRY, ..failure } } else { failure }
+    if code == Code::Overloaded { failure.with_retry(SHARE_RETRY) } else { failure }
 }
 
 #[cfg(test)]

@@ -131,7 +131,8 @@ async fn one_of_two_machines_that_join_with_one_id_stops() {
     })
     .await;
     let said = twins[loser].said();
-    assert!(said.contains("is in the cluster already") || said.contains("another data folder"));
+    let causes = ["is in the cluster already", "another data folder"];
+    assert!(causes.iter().any(|it| said.contains(it)), "{said}");
     let recorded = client.newest_catalog().await.unwrap().node(NodeId(2)).cloned().unwrap();
     assert_eq!(recorded.client_address, cluster.client_address(3 - loser), "{said}");
     twins[1 - loser].check_sound();

@@ -2,14 +2,11 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use atoll_client::{
-    Client, Code, Copies, Keys, Keyspace, KeyspaceSpec, LeaseOp, Protocol, PutOp, ReadOptions,
-};
+use atoll_client::{Client, Copies, Keys, Keyspace, KeyspaceSpec, Protocol, PutOp, ReadOptions};
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1;
 
 use crate::harness::{Cluster, done, eventually};
-use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -118,28 +115,6 @@ async fn grpc_sets_and_reads_expiry_or_refuses_it() {
             assert!(keyspace.ttl("k").await.expect("a read").is_some());
         }
     }
-}
-
-#[tokio::test]
-async fn in_format_2_equal_ttls_share_a_lease_until_it_is_revoked() {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
-    unpack("format-2-killed", cluster.folder());
-    cluster.start_all();
-    cluster.ready().await;
-    let client = cluster.client(LONG).await;
-    let keyspace = client.keyspace("default");
-    let lease_of = async |key: &'static str, hours| {
-        keyspace.put_with_ttl(key, "value", Duration::from_hours(hours)).await.expect("a put");
-        keyspace.get(key).await.expect("a get").and_then(|kv| kv.lease).expect("a lease")
-    };
-    let id = lease_of("a", 1).await;
-    assert_eq!(lease_of("b", 1).await, id);
-    assert_ne!(lease_of("c", 2).await, id);
-    keyspace.lease_command(&"a".into(), LeaseOp::Revoke { id }).await.expect("a revoke");
-    assert_ne!(lease_of("d", 1).await, id);
-    assert!(keyspace.ttl("c").await.expect("a read") > Some(Duration::from_hours(1)));
-    let leaderless = client.keyspace("weak").put_with_ttl("k", "", LONG).await;
-    assert_eq!(leaderless.expect_err("it has no leases").code, Code::PreconditionFailed);
 }
 
 #[tokio::test]

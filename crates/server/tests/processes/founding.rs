@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_client::Keys;
 
 use crate::harness::{Cluster, done, eventually};
-use crate::upgrade::unpack;
+use crate::upgrade::{OLD_DATA, unpack};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -63,6 +63,27 @@ async fn survivor_stays_out_of_a_new_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn founders_that_stop_before_their_first_vote_go_on() {
+    let mut cluster = Cluster::prepare(3, &["--election-timeout=60s"]);
+    cluster.start_all();
+    eventually("all have stored their identity", LONG, async || {
+        let is_stored = cluster.all().all(|node| cluster.data(node).join("IDENTITY").exists());
+        is_stored.ok_or_else(String::new)
+    })
+    .await;
+    for node in cluster.all() {
+        cluster.stop_node(node).await;
+        let mut args = cluster.args(node);
+        args.retain(|it| !it.starts_with("--election-timeout"));
+        cluster.start_node_with(node, env!("CARGO_BIN_EXE_atoll").as_ref(), &args);
+    }
+    cluster.ready().await;
+    for node in cluster.all() {
+        assert!(!cluster.node(node).said().contains("log are missing"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn folder_without_its_log_or_identity_is_refused() {
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "upgrade"]).await;
@@ -77,7 +98,7 @@ async fn folder_without_its_log_or_identity_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_format_2_stays_out_of_a_new_cluster() {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let mut cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-2-killed", cluster.folder());
     for node in cluster.all() {
         std::fs::rename(cluster.data(node), cluster.data(node + 10)).unwrap();
@@ -91,13 +112,12 @@ async fn survivor_of_format_2_stays_out_of_a_new_cluster() {
     let [old, new] = [1, 2].map(|node| identity(&cluster, node, "cluster"));
     std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace(&old, &new)).unwrap();
     expect_refusal(&mut cluster, 1, "has data from before format 3, and another cluster").await;
-    assert_eq!(identity(&cluster, 1, "format"), "2");
     assert!(keys(&cluster).await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_gives_every_node_the_founding_id() {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let mut cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-2-killed", cluster.folder());
     cluster.start_all();
     cluster.ready().await;

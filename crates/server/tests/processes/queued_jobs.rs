@@ -7,14 +7,10 @@ use atoll_client::{
     Code, Delivery, NamedJob, NewMessage, QueuedJobState as State, Retention, StreamOptions,
     TxnResult,
 };
-use atoll_transport::stub::v1::kv_client::KvClient;
-use atoll_wire::v1 as pb;
-use pb::txn_step::Step;
 use serde_json::{Value, json};
 
 use crate::auth::expect;
 use crate::harness::{Cluster, http_json, within, without_stream_ids};
-use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -70,52 +66,6 @@ async fn jobs_are_spread_cancelled_and_restored_with_their_errors() {
     let waiting = mails.list_jobs("c", State::Waiting, None, 9).await.unwrap();
     assert_eq!(waiting.jobs[0].last_error.as_deref(), Some("no route"));
     assert_eq!(mails.purge_jobs().await.unwrap(), 2);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_format_5_a_nak_applies_without_its_reason_and_newer_calls_are_refused() {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
-    unpack("format-5-killed", cluster.folder());
-    cluster.start_all();
-    cluster.ready().await;
-    let client = cluster.client(LONG).await;
-    let stream = client.stream("naks");
-    stream.create(StreamOptions::default()).await.unwrap();
-    stream.publish_all(vec![NewMessage::default(); 3]).await.unwrap();
-    let mut worker = stream.consumer("c").from(1).start().await.unwrap();
-    let mut next = async || within("a delivery", LONG, worker.next()).await.unwrap().unwrap();
-    next().await.nak_with_reason(Some(HOUR), "no route").await.unwrap();
-    let job = next().await;
-    let rejection = client.keyspace("default").txn().reject(&job, "no").commit().await.map(drop);
-    let named = stream.cancel_named_job("n").await.map(drop);
-    for refused in [named, job.try_reject("no").await, job.try_postpone(HOUR).await, rejection] {
-        let text = refused.unwrap_err().message;
-        assert!(text.contains("need cluster format 7"), "{text}");
-    }
-    let txn = client.keyspace("default").txn().nak_with_reason(&job, Some(HOUR), "no route");
-    txn.commit().await.unwrap();
-
-    let job = next().await;
-    let (offset, token) = (job.id().offset, job.id().token.0);
-    let delivery =
-        Some(pb::StreamAck { offset, token, stream: "naks".into(), consumer: "c".into() });
-    let nak = Step::Nak(pb::StreamNak { delivery, pause_ms: None, reason: "no route".into() });
-    let txn = |step| pb::TxnRequest {
-        then: vec![pb::TxnStep { step: Some(step) }],
-        ..Default::default()
-    };
-    let id =
-        Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1, checksum: None });
-    let mut kv = KvClient::new(crate::grpc_fields::channel(&cluster));
-    kv.txn(pb::TxnRequest { id, ..txn(Step::Txn(txn(nak))) }).await.unwrap();
-    assert_eq!(stream.info().await.unwrap().consumers[0].failures, 3);
-
-    let newer = Cluster::start(1, &[]).await;
-    expect(&newer, "stream create mails --work", 0, "").await;
-    expect(&newer, "stream publish mails 1 --name a", 0, "").await;
-    expect(&newer, "backup create saved", 0, "").await;
-    let restore = format!("backup restore {} --replace", newer.folder().join("saved").display());
-    expect(&cluster, &restore, 0, "the names of jobs need format 7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

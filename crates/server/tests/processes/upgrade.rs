@@ -1,12 +1,12 @@
 //! Data and nodes of the releases.
 
 mod contents;
+mod earlier_releases;
 mod format_3;
 mod format_4;
 mod format_5;
 mod format_6;
 mod format_7;
-mod stopped_shard;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,16 +17,8 @@ use atoll_client::ClusterFormat;
 use self::contents::digest;
 use crate::harness::{Cluster, Load, command, done, eventually};
 
-/// The commits of the releases, and their formats.
-const RELEASES: [(&str, u64); 7] = [
-    ("616c115", 1),
-    ("dd5c1b4", 2),
-    ("905dea4", 3),
-    ("c7cf89e", 4),
-    ("d4be55d", 5),
-    ("4125f97", 6),
-    ("6499484", 7),
-];
+/// The settings of nodes that open the data of a release before the previous one.
+pub(crate) const OLD_DATA: &[&str] = &["--lanes=1", "--upgrade-data"];
 const LONG: Duration = Duration::from_secs(60);
 
 /// The SHA-256 of what the first release exports from the data folders in `tests/data`.
@@ -67,7 +59,7 @@ async fn check_contents(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_1_data_opens_and_upgrades() {
     for name in ["killed", "stopped"] {
-        let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+        let mut cluster = Cluster::prepare(3, OLD_DATA);
         unpack(&format!("format-1-{name}"), cluster.folder());
         cluster.start_all();
         cluster.ready().await;
@@ -132,22 +124,11 @@ fn check_format_2_consumer(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_2_data_opens_and_upgrades() {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let mut cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-2-killed", cluster.folder());
     cluster.start_all();
     cluster.ready().await;
     check_format_2_contents(&cluster);
-    let (code, said) = cluster.run(&["stream", "redrive", "jobs"]).await;
-    assert!(code == 3 && said.contains("need cluster format 3"), "{said}");
-    // These deletes leave the counter and the set, which are read again after the upgrade.
-    for key in ["visits", "tags"] {
-        let (_, said) = cluster.run(&["delete", "-k=weak", key, "--copies=quorum"]).await;
-        assert!(said.contains("0 deleted"), "{said}");
-    }
-    let publish = atoll_client::pull::PullOp::Publish(vec![Default::default()]);
-    let refusal =
-        cluster.client(LONG).await.stream("jobs").pull_command(publish).await.unwrap_err();
-    assert!(refusal.message.contains("JetStream need cluster format 3"), "{refusal}");
     upgrade(&cluster).await;
     done(&cluster, &["stream", "update", "jobs", "--max-bytes=2GiB"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
@@ -206,30 +187,19 @@ async fn upgrade(cluster: &Cluster) {
     done(cluster, &["cluster", "check", "--no-repair", "--timeout=60"]).await;
 }
 
-/// The binary of a release, in the folder `ATOLL_TEST_RELEASES` or under `target`.
-fn release(commit: &str) -> PathBuf {
+/// The binary of the previous release, in the folder `ATOLL_TEST_RELEASES` or under `target`.
+fn previous_release() -> PathBuf {
     let folder = std::env::var_os("ATOLL_TEST_RELEASES");
     let folder = PathBuf::from(folder.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into()));
-    let binary = folder.join(format!("atoll-{commit}"));
+    let binary = folder.join("atoll-6499484");
     assert!(binary.exists(), "{} is missing: `cargo x upgrade` builds it", binary.display());
     binary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the releases; `cargo x upgrade` and `cargo x upgrade-older` run it"]
+#[ignore = "needs the previous release; `cargo x upgrade` runs it"]
 async fn rolling_upgrade_under_load_loses_nothing() {
-    let commits = std::env::var("ATOLL_TEST_UPGRADE_FROM").expect("commits, separated by commas");
-    for commit in commits.split(',') {
-        let (_, format) = RELEASES.into_iter().find(|it| it.0 == commit).expect("a release");
-        println!("from {commit}");
-        rolling_upgrade(release(commit), format).await;
-        if format == 3 {
-            stopped_shard::recovers(&release(commit)).await;
-        }
-    }
-}
-
-async fn rolling_upgrade(old: PathBuf, format: u64) {
+    let (old, format) = (previous_release(), ClusterFormat::OLDEST);
     let mut cluster = Cluster::prepare(3, &["--history-revisions=100000000"]);
     cluster.all().for_each(|node| cluster.start_old_node(node, &old));
     cluster.ready().await;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use atoll_base::{Feature, NodeId};
+use atoll_base::NodeId;
 use atoll_client::{Client, Options};
 use atoll_cluster::catalog::region::Region;
 use atoll_runtime::config::{self, Bootstrap, MEMORY_BYTES_MIN, Member, NodeConfig};
@@ -204,6 +204,8 @@ fn configure(args: &DevArgs, i: u16, folder: &Path) -> anyhow::Result<NodeConfig
     config.node_id = NodeId(u64::from(i) + 1);
     // The console reaches the nodes as one of them, so even a single node needs its peer port.
     config.insecure_listen = true;
+    // All nodes stop and start together.
+    config.upgrade_data = true;
     config.data = folder.join(format!("node-{}", config.node_id));
     (config.listen, config.peer_listen, config.http_listen) = (listen, peer_listen, http_listen);
     Ok(config)
@@ -288,22 +290,20 @@ async fn start_all(
     Ok(nodes)
 }
 
-/// Waits until every node sees a bootstrapped catalog with a leader, or returns a fatal error.
+/// Waits until every node is ready, or returns a fatal error.
 async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
     for (_, node) in nodes {
         let mut readiness = node.ctx().catalog.readiness();
         tokio::select! {
-            _ = readiness.wait_for(|r| r.is_bootstrapped && r.has_leader) => {}
+            _ = readiness.wait_for(|r| r.is_ready()) => {}
             why = node.wait_fatal_error() => return Some(why),
         }
     }
     // These links open last, and a message that is published before is lost.
     for (_, node) in nodes {
-        if node.ctx().catalog.with(|catalog| catalog.format()).has(Feature::SubjectLinks) {
-            let mut linked = node.ctx().subjects.linked.subscribe();
-            let all = linked.wait_for(|linked| linked.len() + 1 >= nodes.len());
-            let _ = tokio::time::timeout(SERVED_TIMEOUT, all).await;
-        }
+        let mut linked = node.ctx().subjects.linked.subscribe();
+        let all = linked.wait_for(|linked| linked.len() + 1 >= nodes.len());
+        let _ = tokio::time::timeout(SERVED_TIMEOUT, all).await;
     }
     wait_regions(nodes).await
 }
@@ -323,7 +323,7 @@ async fn wait_regions(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
                 why = node.wait_fatal_error() => return Some(why),
                 () = tokio::time::sleep_until(deadline) => return Some(format!(
                     "node {id} is not in region {region} after {REGIONS_TIMEOUT:?}: its data \
-                     folder has other regions or an older cluster format"
+                     folder has other regions "
                 )),
             }
         }

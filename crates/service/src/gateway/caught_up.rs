@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Feature, NodeId, ShardId};
+use atoll_base::{NodeId, ShardId};
 use atoll_client::{Client, ClusterStatus};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{CatchUp, LAG_BYTES_MAX};
@@ -81,15 +81,13 @@ impl Probe {
         let leader = replica.leader.ok_or("no leader")?;
         let leader = self.status(leader, shard.shard).await?;
         compare(&replica, &leader)?;
-        let is_measured = self.ctx.catalog.with(|it| it.format().has(Feature::UsageMeasurements));
-        if replica.applied_index >= leader.commit_index || !is_measured {
+        if replica.applied_index >= leader.commit_index {
             return Ok(());
         }
         self.transfer(leader.node, shard.shard).await?.map_or(Ok(()), check_bytes)
     }
 
-    /// `None` if this node keeps pace with the leader, however much is being written, or if the
-    /// leader's build does not report that.
+    /// `None` if this node keeps pace with the leader, however much is being written.
     async fn transfer(
         &mut self,
         leader: NodeId,

@@ -56,11 +56,12 @@ pub(super) fn serve(
     let (ctx, client) = (access.ctx.clone(), access.client.clone());
     let limits = wire_limits(&config);
     let (reporter, health) = tonic_health::server::health_reporter();
-    let old_clients = atoll_gateway_atoll::compat::OldClients::new(ctx.clone(), client.clone());
+    let single_shard =
+        atoll_gateway_atoll::single_shard::SingleShardCalls::new(ctx.clone(), client.clone());
     let atoll = Arc::new(Services {
         ctx: ctx.clone(),
         client: client.clone(),
-        old_clients: old_clients.clone(),
+        single_shard: single_shard.clone(),
         requests_in_flight_max: config.requests_in_flight_max,
         message_bytes_max: config.message_bytes_max,
         job_buckets: config.job_buckets.clone(),
@@ -73,7 +74,7 @@ pub(super) fn serve(
         stop: stop.clone(),
     });
     tasks.spawn("access control", access.clone().run());
-    tasks.spawn("the task for old clients", old_clients.run());
+    tasks.spawn("the task that stops splits", single_shard.run());
     let etcd = Etcd::new(&config, ctx.clone(), client, stop.clone());
     let site = atoll_gateway_etcd::http::routes(ctx.clone(), monitoring);
     let clients = ctx.health.clients.clone();

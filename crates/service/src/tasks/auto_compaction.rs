@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::Command;
+use atoll_api::{Command, HistoryOp, Op};
 use atoll_base::{Revision, ShardId, Time};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_runtime::config::{NodeConfig, Retention};
@@ -40,7 +40,8 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>) {
         if status.leader != Some(ctx.node) || revision <= status.compacted {
             continue;
         }
-        let request = RequestBody::Command(Command::anonymous(ctx.etcd_compaction(revision)));
+        let compaction = Op::History(HistoryOp::CompactForEtcd(revision));
+        let request = RequestBody::Command(Command::anonymous(compaction));
         match caller.call(shard, request, TIMEOUT).await.body {
             Ok(_) => {
                 tracing::debug!(revision = revision.0, "etcd's keyspace compacted");

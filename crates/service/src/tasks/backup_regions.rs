@@ -2,7 +2,6 @@
 //! that node must be in a region that the keyspace's policy allows.
 
 use anyhow::{Result, bail};
-use atoll_base::Feature;
 use atoll_client::backup::Missing;
 use atoll_client::backup::offline::is_internal;
 use atoll_cluster::Catalog;
@@ -13,16 +12,14 @@ use atoll_cluster::catalog::schedule::Schedule;
 /// The keyspaces that a node in this region must leave out.
 ///
 /// # Errors
-/// If that is all of them. Without [`Feature::PartialScheduledBackups`] if there is any, because an
-/// older node does not keep the last copy of a keyspace that later backups lack.
+/// If that is all of them.
 pub(super) fn left_out(
     catalog: &Catalog,
     schedule: &Schedule,
     region: Option<&Region>,
 ) -> Result<Missing> {
     let forbidden = forbidden(catalog, schedule, region);
-    let is_all = forbidden.len() == wanted(catalog, schedule).count();
-    if is_all || !catalog.format().has(Feature::PartialScheduledBackups) {
+    if forbidden.len() == wanted(catalog, schedule).count() {
         check(catalog, schedule, region, &Missing::new())?;
     }
     Ok(forbidden)

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use atoll_backup_files::series::{Owner, Series, State};
-use atoll_base::{ClusterFormat, Feature, Revision, Timestamp};
+use atoll_base::{Revision, Timestamp};
 use atoll_client::Client;
 use atoll_client::backup::{Backup, Contents, Interrupted, Missing};
 use atoll_cluster::catalog::schedule::{HIDDEN_LOCATION, KEYSPACES_MAX, Run, Schedule};
@@ -20,7 +20,6 @@ use atoll_fs::objects::is_url;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::{Fault, NodeContext};
 use atoll_runtime::spawn::{Scope, spawn};
-use time::UtcDateTime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::block_in_place;
 
@@ -311,9 +310,7 @@ impl Runner {
         if let Some(base) = series.next_base(&owner) {
             backup = backup.after(location.join(base));
         }
-        if catalog.format().has(Feature::PartialScheduledBackups) {
-            backup = backup.allow_missing(task.left_out.clone());
-        }
+        backup = backup.allow_missing(task.left_out.clone());
         let created = backup.create(Interrupted::Restart).await.map_err(anyhow::Error::from);
         // A keyspace may have got a region policy since the check above.
         let created =
@@ -325,7 +322,7 @@ impl Runner {
                 return Err(error);
             }
         };
-        let missing = recorded_names(missing, catalog.format());
+        let missing = recorded_names(missing);
 
         let series = block_in_place(|| task.check_new_backup(series, &name))?;
         let record = |it: &mut Schedule| {
@@ -406,14 +403,13 @@ fn system_time(time: Timestamp) -> SystemTime {
 
 /// A time in the basic format of ISO 8601, which has no colons.
 fn time_text(time: Timestamp) -> String {
-    let now = UtcDateTime::from(system_time(time));
-    let ((year, month, day), (hour, minute, second)) = (now.to_calendar_date(), now.as_hms());
-    format!("{year}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", u8::from(month))
+    let time = jiff::Timestamp::try_from(system_time(time)).unwrap_or(jiff::Timestamp::MAX);
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// Returns those names of missing keyspaces for which the record of a schedule has room.
-fn recorded_names(mut missing: Vec<String>, format: ClusterFormat) -> Vec<String> {
-    missing.truncate(if format.has(Feature::PartialScheduledBackups) { KEYSPACES_MAX } else { 0 });
+fn recorded_names(mut missing: Vec<String>) -> Vec<String> {
+    missing.truncate(KEYSPACES_MAX);
     missing
 }
 
@@ -424,7 +420,6 @@ mod tests {
     #[test]
     fn schedule_records_only_the_first_missing_keyspaces() {
         let names: Vec<_> = (0..257).map(|number| format!("k{number}")).collect();
-        assert_eq!(recorded_names(names.clone(), ClusterFormat::NEWEST), names[..256]);
-        assert!(recorded_names(names, Feature::PartialScheduledBackups.format_before()).is_empty());
+        assert_eq!(recorded_names(names.clone()), names[..256]);
     }
 }

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_base::Feature;
 use atoll_client::{CheckOutcome, CheckReport, Client};
 use atoll_runtime::config::NodeConfig;
-use atoll_runtime::driver::{NodeContext, Readiness};
+use atoll_runtime::driver::NodeContext;
 
 /// The longest wait for the first scrub, and for the next one after problems were left.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -15,12 +14,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until it is aborted.
 pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
-    let scrubs = |r: &Readiness| r.leads_system && r.format.has(Feature::Checks);
     let mut readiness = ctx.catalog.readiness();
-    while !config.scrub_interval.is_zero() && readiness.wait_for(scrubs).await.is_ok() {
+    while !config.scrub_interval.is_zero() && readiness.wait_for(|r| r.leads_system).await.is_ok() {
         tokio::select! {
             () = run_when_due(&config, &ctx, &client) => {}
-            _ = async { readiness.wait_for(|r| !scrubs(r)).await.is_ok() } => {}
+            _ = async { readiness.wait_for(|r| !r.leads_system).await.is_ok() } => {}
         }
     }
 }

@@ -134,11 +134,10 @@ impl Consumer {
         require(is_right, CHECKER, || format!("the next report is in {left_ms:?} ms for {self:?}"))
     }
 
-    /// It has the time of a delivery and of an acknowledgement exactly if it has had one. One that is
-    /// older than the rules of format 7 may lack them.
-    pub(crate) fn on_activity(&self, found: Activity, is_old: bool) -> Result<(), Violation> {
+    /// It has the time of a delivery and of an acknowledgement exactly if it has had one.
+    pub(crate) fn on_activity(&self, found: Activity) -> Result<(), Violation> {
         let times = [(found.delivered_at, self.sequence > 0), (found.acked_at, self.has_settled)];
-        let is_right = times.iter().all(|(at, had)| at.is_some() == *had || at.is_none() && is_old);
+        let is_right = times.iter().all(|(at, had)| at.is_some() == *had);
         require(is_right, CHECKER, || format!("{found:?} for {self:?}"))
     }
 

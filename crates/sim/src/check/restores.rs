@@ -57,8 +57,7 @@ struct Files {
 }
 
 /// Backs `source` up, restores it and compares both. It applies further entries to `source`.
-/// The times of a stream's messages may decrease at `decreases_max` places.
-pub(crate) fn check(source: &mut Shard, decreases_max: usize, rng: &mut Rng) -> Checked {
+pub(crate) fn check(source: &mut Shard, rng: &mut Rng) -> Checked {
     let range = source.state.key_range().clone();
     let view = source.state.stream_view(&*source.engine, range.clone());
     // A restore changes the times that are in its future, as they are after a wrong clock.
@@ -70,7 +69,7 @@ pub(crate) fn check(source: &mut Shard, decreases_max: usize, rng: &mut Rng) -> 
     }
     let saved = streams(source, time)?;
     for (name, contents) in &saved {
-        check_times(contents, decreases_max).map_err(|it| format!("stream {name:?}: {it}"))?;
+        check_times(contents).map_err(|it| format!("stream {name:?}: {it}"))?;
     }
     // The view must not see this cleanup. A restored shard may remove what it removes.
     clean_up(source, time)?;
@@ -115,10 +114,10 @@ pub(crate) fn same<T: PartialEq + Debug>(what: &str, expected: &T, found: &T) ->
     Err(format!("{what} differ: expected {expected:?}, found {found:?}").into())
 }
 
-fn check_times(Contents { messages, .. }: &Contents, decreases_max: usize) -> Checked {
+fn check_times(Contents { messages, .. }: &Contents) -> Checked {
     let times = Vec::from_iter(messages.values().map(|it| (it.offset, it.appended_at)));
     let decreases = Vec::from_iter(times.windows(2).filter(|pair| pair[1].1 < pair[0].1));
-    if decreases.len() > decreases_max {
+    if !decreases.is_empty() {
         return Err(format!("the times of its messages decrease: {decreases:?}").into());
     }
     Ok(())
@@ -246,7 +245,7 @@ fn save(view: &StreamView, rng: &mut Rng) -> Checked<Vec<LoadData>> {
         }
         save_consumers(view, &name, &mut files, rng)?;
         files.additions.extend(extras.map(|_| PullLoad::End.to_data(&name)));
-        save_controls(view, &name, &mut files, rng)?;
+        save_controls(view, &name, &mut files)?;
     }
     let Files { streams, messages, positions, additions, errors, postponed, controls } = files;
     Ok([streams, messages, positions, additions, errors, postponed, controls].concat())
@@ -254,18 +253,14 @@ fn save(view: &StreamView, rng: &mut Rng) -> Checked<Vec<LoadData>> {
 
 fn save_consumers(view: &StreamView, name: &Bytes, files: &mut Files, rng: &mut Rng) -> Checked {
     let stream = || name.clone();
-    let is_older_program = rng.chance(1, 4);
     let all = pages!(view, Consumers, |last| {
         let after = last.map_or(Bytes::new(), |(it, _): &(ConsumerInfo, _)| it.name.clone());
-        match is_older_program {
-            true => ViewQuery::Consumers { stream: stream(), after },
-            false => ViewQuery::ConsumersWithoutDeferred { stream: stream(), after },
-        }
+        ViewQuery::ConsumersWithoutDeferred { stream: stream(), after }
     });
     let (mut consumers, mut later) = (Vec::new(), Vec::new());
     for (mut info, pull) in all {
         let consumer = info.name.clone();
-        if !is_older_program && info.waiting + info.delayed > 0 {
+        if info.waiting + info.delayed > 0 {
             info.unacknowledged.extend(pages!(view, Offsets, |last| ViewQuery::Deferred {
                 stream: stream(),
                 consumer: consumer.clone(),
@@ -320,17 +315,12 @@ fn offsets_in_parts(position: &ConsumerPosition) -> impl Iterator<Item = PullLoa
     })
 }
 
-fn save_controls(view: &StreamView, name: &Bytes, files: &mut Files, rng: &mut Rng) -> Checked {
-    let mut schedules = pages!(view, Schedules, |last| ViewQuery::Schedules {
+fn save_controls(view: &StreamView, name: &Bytes, files: &mut Files) -> Checked {
+    let schedules = pages!(view, Schedules, |last| ViewQuery::Schedules {
         stream: name.clone(),
         after: last.map_or(Bytes::new(), |it: &SavedSchedule| it.name.clone())
     });
-    let mut query = ViewQuery::ControlsInMemory { stream: name.clone() };
-    if SavedSchedule::fit_in_controls(&schedules) && rng.chance(1, 2) {
-        // A program from before format 6 reads the schedules with the other controls.
-        schedules.clear();
-        query = ViewQuery::Controls { stream: name.clone() };
-    }
+    let query = ViewQuery::ControlsInMemory { stream: name.clone() };
     if let ViewResponse::Controls(all) = view.read(&query)? {
         files.controls.extend(all.into_iter().map(|it| PullLoad::Control(it).to_data(name)));
     }

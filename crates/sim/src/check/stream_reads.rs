@@ -1,8 +1,8 @@
 //! All reads of a stream agree with each other and with its messages, if one replica answers them at
 //! one instant: infos, lists and counts of jobs, the check for stalls, and the queries of JetStream.
 //!
-//! Source: docs/streams.md, docs/queued-jobs.md and the docs of `PullQuery`. The checker only reads,
-//! so it changes nothing in a run.
+//! Source: docs/streams.md, docs/managing-jobs.md and the docs of `PullQuery`. The checker only
+//! reads, so it changes nothing in a run.
 
 mod jobs;
 mod subjects;
@@ -11,7 +11,7 @@ use std::fmt::Debug;
 
 use atoll_api::control_op::ScheduleRange;
 use atoll_api::{Message, StreamInfo, dead_letters_of};
-use atoll_base::{ClusterFormat, Code, Failure, Feature, Timestamp};
+use atoll_base::{Code, Failure, Timestamp};
 use atoll_node::Lane;
 use atoll_state_machine::StateMachine;
 use atoll_state_machine::stream::{Now, PageSize, UnopenedIndex};
@@ -38,7 +38,6 @@ pub(crate) fn check(
     machine: &StateMachine,
     engine: &dyn Engine,
     wall: Timestamp,
-    first_format: ClusterFormat,
 ) -> Result<(), Violation> {
     for name in machine.stream_names() {
         let messages = match all_messages(machine, engine, name) {
@@ -47,13 +46,7 @@ pub(crate) fn check(
             read => &read.map_err(refused)?,
         };
         let early = Reads { machine, engine, name, messages, time: BEFORE_ALL };
-        // By the rules of format 2, a stream does not keep the time of its last message. So the next
-        // one has an earlier time if the shard's time is corrected in between.
-        if first_format.has(Feature::NewestMessageStamps)
-            || messages.is_sorted_by_key(|it| it.appended_at)
-        {
-            early.check_times()?;
-        }
+        early.check_times()?;
         early.check_schedules()?;
         for reads in [&early, &Reads { time: wall, ..early }] {
             reads.check_jobs()?;

@@ -135,11 +135,6 @@ impl TrueTime {
         self.was_majority_wrong || self.is_unknown || self.has_slept()
     }
 
-    /// Whether a node may have used a time in the future.
-    pub(crate) fn may_have_been_ahead(&self) -> bool {
-        self.was_majority_ahead || self.is_unknown
-    }
-
     /// Whether the nodes have slept for this long, or one has started with a wrong time.
     pub(crate) fn may_have_skipped(&self, length: Duration) -> bool {
         self.is_unknown || Duration::from_millis(self.slept_ms) >= length

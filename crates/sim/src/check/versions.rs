@@ -48,10 +48,6 @@ pub struct Versions {
     digests: BTreeMap<Bytes, u64>,
     counter_pages: Pages<Bytes>,
     element_pages: Pages<(Bytes, Bytes)>,
-    /// Whether the cluster began with a format in which a sum of zero is not stored.
-    pub(crate) has_old_additions: bool,
-    /// The counters with an addition of such a format.
-    old_counters: BTreeSet<Bytes>,
     /// Values with the time at which they expire, or with none if a read has just found them expired.
     pub(crate) ttl_ends: Vec<(Bytes, Option<Timestamp>)>,
 }
@@ -65,11 +61,6 @@ impl Versions {
         let broken = |error| Violation::new("updates", format!("{error}"));
         let Update { origin, number, before, body } = Update::decode(payload).map_err(broken)?;
         let (stamp, writes) = read_writes(body).map_err(broken)?;
-        for it in writes.iter().filter(|it| self.has_old_additions && !it.keeps_zero) {
-            if let Write::Add { key, .. } = &it.write {
-                self.old_counters.insert(key.clone());
-            }
-        }
         let (writes, times, collections): (Vec<_>, Vec<_>, Vec<_>) =
             writes.into_iter().map(|it| (it.write, it.expires_at, it.collections)).collect();
         let is_same = |old: &Recorded| (old.stamp, &old.writes) == (stamp, &writes);
@@ -241,7 +232,7 @@ impl Versions {
                 write.end().contains(write.key(), key) && listed.iter().all(|it| it.0 != *key)
             };
             let mut counters = additions(self.writes_in(observed)).into_iter();
-            let misses_one = counters.any(|(key, sum)| is_missed(&key) && self.has_row(&key, sum));
+            let misses_one = counters.any(|(key, _)| is_missed(&key));
             require(update.before.covers(observed) && !misses_one, "replay", || {
                 format!("LEADERLESS-5: {write:?} after {:?} has {collections:?}", update.before)
             })?;
@@ -275,16 +266,6 @@ impl Versions {
             }
         }
         ends.contains(&KeyEnd::Until(start.clone()))
-    }
-
-    /// Whether a counter with this sum is certain to be stored.
-    fn has_row(&self, key: &Bytes, sum: i128) -> bool {
-        if sum != 0 || !self.old_counters.contains(key) {
-            return true;
-        }
-        // Allowed by docs/versions.md: "a leaderless counter keeps its row when it returns to zero"
-        atoll_base::cov_mark!("exempt: a counter of an old format had no row at zero");
-        false
     }
 
     fn writes_in<'a>(&'a self, has: &'a VersionVector) -> impl Iterator<Item = Written<'a>> {

@@ -1,7 +1,7 @@
 //! The catalog that the operator writes first, the records of nodes that join later, and upgrades.
 
 use atoll_api::{PutOp, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Feature, Incarnation, KeyspaceId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Incarnation, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::{ClusterRecord, NextRecord, NodeRecord, Record, ShardRecord};
 use atoll_cluster::plan::{self, BootstrapNode};
@@ -22,7 +22,7 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
         let record = Record::decode(&put.key, &put.value);
         !matches!(record, Ok(Some(Record::Shard(_) | Record::Next(_))))
     });
-    if shell.mix.upgrades.is_some() {
+    if shell.mix.upgrade.is_some() {
         use_format(&mut txn, shell.mix.first_format());
     }
     let mut records: Vec<Record> = Vec::new();
@@ -48,17 +48,13 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
 
 /// Changes the first records into those of a release with this format.
 fn use_format(txn: &mut TxnOp, format: ClusterFormat) {
-    txn.then.retain_mut(|step| {
-        let TxnStep::Put(put) = step else { return true };
-        match Record::decode(&put.key, &put.value) {
-            Ok(Some(Record::Cluster(cluster))) => {
-                put.value = Record::Cluster(ClusterRecord { format: format.0, ..cluster }).encode();
-                true
-            }
-            Ok(Some(Record::Node(_) | Record::Keyspace(_))) => true,
-            _ => format.has(Feature::Balancing),
+    for step in &mut txn.then {
+        if let TxnStep::Put(put) = step
+            && let Ok(Some(Record::Cluster(cluster))) = Record::decode(&put.key, &put.value)
+        {
+            put.value = Record::Cluster(ClusterRecord { format: format.0, ..cluster }).encode();
         }
-    });
+    }
 }
 
 /// Plans to register a node that the catalog lacks, if there is one.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Feature, NodeId, Retry, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
 use atoll_cluster::routing::{Avoided, Location, Proximity};
 use atoll_cluster::{RequestBody, ShardRequest};
 
@@ -22,29 +22,17 @@ pub(crate) struct ClientContext<'a> {
 }
 
 impl ClientContext<'_> {
-    /// Whether the cluster has the feature, as far as clients know.
-    pub(super) fn has(&self, feature: Feature) -> bool {
-        self.record.catalog.format().max(self.shell.mix.first_format()).has(feature)
-    }
-
     /// Makes the refusal of a command that needs an upgrade retryable: the application tries again
     /// until the node has learned of the upgrade.
     pub(super) fn await_upgrade(&self, body: &RequestBody, failure: Failure) -> Failure {
         let RequestBody::Command(command) = body else { return failure };
-        let Some(upgrades) = &self.shell.mix.upgrades else { return failure };
-        // A node that has not read the catalog yet assumes the first format.
-        let formats = (upgrades.first.0..ClusterFormat::NEWEST.0).chain([ClusterFormat::FIRST.0]);
-        let description = command.op.describe();
-        let mut refusals =
-            formats.filter_map(|it| description.check_format(ClusterFormat(it)).err());
-        if !refusals.any(|refusal| refusal == failure) {
+        // A node that has not read the catalog yet assumes the oldest format.
+        let refusal = command.op.describe().check_format(ClusterFormat::OLDEST).err();
+        if self.shell.mix.upgrade.is_none() || refusal.as_ref() != Some(&failure) {
             return failure;
         }
         atoll_base::cov_mark!("a command waited for an upgrade");
-        Failure {
-            retry: Retry::After(UPGRADE_PAUSE),
-            ..Failure::new(Code::Overloaded, failure.message)
-        }
+        Failure::new(Code::Overloaded, failure.message).with_retry(Retry::After(UPGRADE_PAUSE))
     }
 
     /// The replica to which the client library would send a read first, and the request for it.

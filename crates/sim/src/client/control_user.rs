@@ -256,7 +256,7 @@ impl ControlUser {
                 let cursor = status.info.consumers.first().map_or(1, |it| it.cursor);
                 let Some(first) = first else { return Stage::ReadCursor(Some(cursor)) };
                 if self.has_late_command {
-                    // Allowed by docs/job-queue.md: "A pause or resume that fails with `happened: maybe` can still take effect later."
+                    // Allowed by docs/managing-jobs.md: "A pause or resume that fails with `happened: maybe` can still take effect later."
                     cov_mark!(
                         "exempt: a pause was not checked after a command with an unknown outcome"
                     );
@@ -311,7 +311,7 @@ impl ControlUser {
         let known = self.leader.or(node.map(|it| (it, since)));
         self.leader = match node.filter(|it| known.is_some_and(|(old, _)| old != *it)) {
             Some(new) => {
-                // Allowed by docs/job-queue.md: "A new leader begins that wait again."
+                // Allowed by docs/managing-jobs.md: "A new leader begins that wait again."
                 cov_mark!("exempt: a new leader began the wait for the pace again");
                 Some((new, ctx.fabric.now()))
             }
@@ -334,7 +334,7 @@ impl ControlUser {
     fn has_published_ahead(&self, ctx: &ClientContext<'_>) -> bool {
         let is_excused = self.has_long_grace() && ctx.record.time.is_unknown;
         if is_excused {
-            // Allowed by docs/job-queue.md: "it waits if they go back over times that it has published"
+            // Allowed by docs/managing-jobs.md: "it waits if they go back over times that it has published"
             cov_mark!("exempt: a schedule may wait after nodes believed a wrong time");
         }
         is_excused
@@ -343,7 +343,7 @@ impl ControlUser {
     fn check_schedule(&self, skipped: u64, ctx: &mut ClientContext<'_>) {
         let time = &ctx.record.time;
         let skipped = if time.is_unknown || time.has_slept() || !self.is_set_before_jumps {
-            // Allowed by docs/job-queue.md: "A jump ahead that the nodes have accepted looks like an outage"
+            // Allowed by docs/managing-jobs.md: "A jump ahead that the nodes have accepted looks like an outage"
             cov_mark!("exempt: a schedule may have gone to other times");
             None
         } else if self.has_long_grace() {
@@ -358,7 +358,7 @@ impl ControlUser {
         let time = &ctx.record.time;
         let first_jump = time.first_change.filter(|_| time.has_jumped());
         if first_jump.is_some() {
-            // Allowed by docs/job-queue.md: "A jump of most clocks can end the present period early."
+            // Allowed by docs/managing-jobs.md: "A jump of most clocks can end the present period early."
             cov_mark!("exempt: a rate was checked only until most clocks jumped");
         }
         ctx.record

@@ -11,7 +11,7 @@ use atoll_api::{
     LockRequestId, Mode, NewMessage, Op, PartKey, Reply, StreamOp, StreamOptions, StreamStep,
     Token, TxnStep, Wait,
 };
-use atoll_base::{Code, Failure, Feature, KeyspaceId, LeaseId, Rng, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Rng, ShardId};
 use atoll_cluster::ResponseBody;
 use atoll_cluster::call::IdPool;
 use atoll_cluster::txn::{Coordinator, Division, Outcome, Plan, Step};
@@ -113,11 +113,11 @@ impl GuardedWriter {
 
     fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
         match self.writes {
-            Writes::Messages => ctx.has(Feature::MessagesInTransactions),
+            Writes::Messages => true,
             Writes::Keys(group) if !group.exists(ctx) || !self.home.exists(ctx) => false,
             // Under earlier rules, a split can take the lock away from a write that is on its way.
             Writes::Keys(_) if self.may_split() => knows_new_rules(ctx),
-            Writes::Keys(_) => ctx.has(Feature::CrossShardTransactions),
+            Writes::Keys(_) => true,
         }
     }
 
@@ -329,7 +329,7 @@ impl GuardedWriter {
 }
 
 fn knows_new_rules(ctx: &ClientContext<'_>) -> bool {
-    ctx.record.formats.oldest.has(Feature::OwnGuardsOnly)
+    ctx.record.has_upgraded_nodes
 }
 
 fn stream(shard: ShardId) -> Bytes {

@@ -11,7 +11,7 @@ use atoll_api::{
     PartKey, Reply, Retention, StreamOp, StreamOptions, StreamStatus, StreamStep, Token, TxnId,
     TxnOp, TxnResult, TxnStep, Worker, dead_letters_of,
 };
-use atoll_base::{ClientId, Code, Failure, Feature, LeaseId, Rng, Sequence, Timestamp};
+use atoll_base::{ClientId, Code, Failure, LeaseId, Rng, Sequence, Timestamp};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 
 use super::ClientContext;
@@ -360,10 +360,6 @@ impl NamedJobUser {
 }
 
 impl Workload for NamedJobUser {
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.newest.has(Feature::NamedJobs)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         if let Some(call) = self.planned.pop_front() {
             return Next::Call(call);

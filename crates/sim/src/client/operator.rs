@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Op, PutOp, Relation, Reply, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Feature, NodeId, Rng, ShardId, Time, cov_mark};
+use atoll_base::{ClusterFormat, NodeId, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::KeyspaceRecord;
 use atoll_cluster::catalog::balance::{NodeMode, NodePolicy};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
@@ -193,7 +193,7 @@ impl Operator {
         if let Some(txn) = regions.filter(|_| !ctx.record.is_closing) {
             return Some(txn);
         }
-        let is_missing = catalog.keyspace(LEADERLESS).is_none() && ctx.has(Feature::Leaderless);
+        let is_missing = catalog.keyspace(LEADERLESS).is_none();
         if let Some(replicas) = mix.leaderless.filter(|_| is_missing) {
             let mut spec = KeyspaceSpec::new(LEADERLESS);
             (spec.protocol, spec.shards) = (Protocol::Leaderless, Some(1));
@@ -399,7 +399,7 @@ impl Caller for Operator {
 
 /// The next step of an upgrade that is due. Every run ends at the newest format.
 fn next_upgrade(catalog: &Catalog, ctx: &ClientContext<'_>) -> Option<TxnOp> {
-    let planned = ctx.shell.mix.upgrades.as_ref()?.wanted(ctx.fabric.now());
+    let planned = ctx.shell.mix.upgrade.as_ref()?.wanted(ctx.fabric.now());
     next_upgrade_step(catalog, if ctx.record.is_closing { ClusterFormat::NEWEST } else { planned })
 }
 

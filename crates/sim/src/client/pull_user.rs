@@ -9,7 +9,7 @@ use atoll_api::pull_op::{
 use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
 use atoll_api::stream_op::YEAR_MS;
 use atoll_api::{Command, NewMessage, Op, Reply, StreamOp, StreamOptions};
-use atoll_base::{Failure, Feature, Rng};
+use atoll_base::{Failure, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
@@ -143,9 +143,7 @@ impl PullUser {
                 self.is_waiting = is_at_end && self.model.has_due();
                 time.is_awaited |= self.is_waiting;
                 if is_at_end && !self.is_waiting {
-                    if ctx.has(Feature::ConsumerActivity) {
-                        self.plan_query(PullQuery::Activity { consumer: CONSUMER });
-                    }
+                    self.plan_query(PullQuery::Activity { consumer: CONSUMER });
                     self.plan_query(PullQuery::Consumers { from: Bytes::new(), limit: 1 });
                 } else if !verdicts.is_empty() && self.model.consumer.options.acks != Acks::None {
                     self.plan(PullOp::Settle { consumer: CONSUMER, verdicts });
@@ -160,16 +158,9 @@ impl PullUser {
         }
     }
 
-    fn on_response(
-        &mut self,
-        response: PullResponse,
-        ctx: &ClientContext<'_>,
-    ) -> Result<(), Violation> {
+    fn on_response(&mut self, response: PullResponse) -> Result<(), Violation> {
         match response {
-            PullResponse::Activity(found) => {
-                let is_old = !ctx.shell.mix.first_format().has(Feature::ConsumerActivity);
-                self.model.consumer.on_activity(found, is_old)?;
-            }
+            PullResponse::Activity(found) => self.model.consumer.on_activity(found)?,
             PullResponse::Scanned(page) => self.on_scan(page),
             PullResponse::NextReport(left_ms) => {
                 self.model.consumer.on_next_report(left_ms)?;
@@ -191,10 +182,6 @@ impl PullUser {
 }
 
 impl Workload for PullUser {
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.newest.has(Feature::DeferredPullMessages)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         if self.planned.is_empty() && self.has_consumer {
             let (select, limit) = (Select::Consumer(CONSUMER), self.rng.range(1, 5));
@@ -225,9 +212,7 @@ impl Workload for PullUser {
                 Ok(())
             }
             (_, Ok(ResponseBody::Command(Reply::Stream(_)))) => Ok(()),
-            (_, Ok(ResponseBody::Stream(StreamQueryResponse::Pull(it)))) => {
-                self.on_response(it, ctx)
-            }
+            (_, Ok(ResponseBody::Stream(StreamQueryResponse::Pull(it)))) => self.on_response(it),
             (_, other) => Err(Violation::new(CHECKER, format!("{request:?} returned {other:?}"))),
         }
     }

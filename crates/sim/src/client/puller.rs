@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_api::pull_op::{Conditional, Extras, PullOp, PullOptions, PullReply, Start, Verdict};
 use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Seen, Select};
 use atoll_api::{NewMessage, Op, Reply, StreamOp, StreamOptions};
-use atoll_base::{Code, Feature, Rng, ShardId};
+use atoll_base::{Code, Rng, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
@@ -159,7 +159,7 @@ impl Puller {
                     }
                 }
                 let dated = |(offset, verdict)| (offset, verdict, self.times[&offset]);
-                let op = match slot != UNDATED_SLOT && ctx.has(Feature::DatedVerdicts) {
+                let op = match slot != UNDATED_SLOT {
                     false => PullOp::Settle { consumer, verdicts },
                     true => PullOp::SettleDated {
                         consumer,

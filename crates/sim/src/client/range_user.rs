@@ -10,7 +10,7 @@ use atoll_api::{
     StreamReply, Token, Wait,
 };
 use atoll_base::{
-    ClientId, Code, Failure, Feature, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
+    ClientId, Code, Failure, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
 };
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
@@ -119,7 +119,7 @@ impl RangeUser {
 
     fn choose(&mut self, ctx: &ClientContext<'_>) -> Option<Task> {
         let now = ctx.fabric.now();
-        let has_expiry = ctx.shell.shape.has_expiry && ctx.has(Feature::ExpiryTimes);
+        let has_expiry = ctx.shell.shape.has_expiry;
         if let Some(tasks) = &mut self.last_tasks {
             return tasks.pop();
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use atoll_api::{KeyEnd, KeyValue, Write};
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor, LeaderlessOp, RequestBody};
 use atoll_state_machine::knobs;
 
@@ -45,8 +45,8 @@ pub(crate) struct Record {
     pub(crate) unretired: Option<(ShardId, NodeId)>,
     /// The id of the last operation that the operator has sent.
     pub(crate) submitted: Option<u64>,
-    /// The cluster formats that the nodes knew at the last inspection.
-    pub(crate) formats: KnownFormats,
+    /// Whether all nodes knew of the newest format at the last inspection.
+    pub(crate) has_upgraded_nodes: bool,
     pub(crate) history: History,
     pub(crate) observations: Vec<ObservedRevision>,
     pub(crate) rows: Vec<Row>,
@@ -65,13 +65,6 @@ pub(crate) struct Record {
     last_value: Value,
 }
 
-/// The oldest and the newest cluster format among the nodes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KnownFormats {
-    pub(crate) oldest: ClusterFormat,
-    pub(crate) newest: ClusterFormat,
-}
-
 /// A key-value pair of the workload as it was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pair {
@@ -80,19 +73,6 @@ pub(crate) struct Pair {
     pub(crate) amount: u64,
     pub(crate) revision: Revision,
     pub(crate) version: u64,
-}
-
-impl KnownFormats {
-    pub(crate) fn of(formats: impl Iterator<Item = ClusterFormat> + Clone) -> Self {
-        let oldest = formats.clone().min().unwrap_or(ClusterFormat::FIRST);
-        Self { oldest, newest: formats.max().unwrap_or(oldest) }
-    }
-}
-
-impl Default for KnownFormats {
-    fn default() -> Self {
-        Self::of(std::iter::empty())
-    }
 }
 
 impl Pair {
@@ -154,8 +134,6 @@ impl Record {
         if keeps_few || self.time.has_jumped() {
             // Allowed by docs/design/state-machine.md: "A shard keeps a session for each client
             // that has written within the last hour"
-            // Allowed by docs/design/state-machine.md: "Before cluster format 6 there is no
-            // archive, so that can happen within the hour"
             return atoll_base::cov_mark!("exempt: a shard forgot a session");
         }
         self.report("answers", format!("a shard has forgotten a session in use: {failure}"));

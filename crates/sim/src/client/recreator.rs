@@ -6,7 +6,7 @@
 use atoll_api::pull_op::{Conditional, Extras, PullOp, PullOptions, Start, Verdict};
 use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
 use atoll_api::{NewMessage, Op, StreamOp, StreamOptions};
-use atoll_base::{Code, Failure, Feature, Rng};
+use atoll_base::{Code, Failure, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
@@ -101,10 +101,6 @@ impl Recreator {
 }
 
 impl Workload for Recreator {
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.newest.has(Feature::DatedVerdicts)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         match self.stage {
             Stage::Create if ctx.record.is_closing => Next::Done,

@@ -11,7 +11,7 @@ use atoll_api::{
     Delivery, DeliveryId, JoinOp, LeaseOp, MessagePage, NewMessage, Op, Reply, Retention, StreamOp,
     StreamOptions, StreamStep, Token, TxnOp, TxnStep, Worker, dead_letters_of,
 };
-use atoll_base::{Failure, Feature, LeaseId, Rng, Timestamp};
+use atoll_base::{Failure, LeaseId, Rng, Timestamp};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 
 use super::ClientContext;
@@ -213,10 +213,6 @@ impl Redriver {
 }
 
 impl Workload for Redriver {
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.newest.has(Feature::QueuedJobs)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         if let Some(call) = self.planned.pop_front() {
             return Next::Call(call);

@@ -12,7 +12,7 @@ use atoll_api::pull_query::{PullQuery, PullResponse, Scanned, Select};
 use atoll_api::{
     Command, MessagePage, NewMessage, Op, Reply, StreamOp, StreamOptions, StreamUpdate,
 };
-use atoll_base::{Failure, Feature, Rng};
+use atoll_base::{Failure, Rng};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
@@ -72,9 +72,8 @@ impl Remover {
         self.stream.stream_command(StreamOp::Pull { stream: self.stream.key.clone(), op })
     }
 
-    fn create(&mut self, ctx: &ClientContext<'_>) -> PullOp {
-        let allows_ttl =
-            ctx.record.formats.newest.has(Feature::MessageTtls) && self.rng.chance(2, 3);
+    fn create(&mut self) -> PullOp {
+        let allows_ttl = self.rng.chance(2, 3);
         let marker_ttl_seconds = u64::from(allows_ttl && self.rng.chance(1, 2));
         let keep = if self.rng.chance(1, 4) { Keep::UntilAcked } else { Keep::Limits };
         let extras = Extras {
@@ -115,8 +114,6 @@ impl Remover {
 
     fn change_stream(&mut self, ctx: &mut ClientContext<'_>) -> PullOp {
         let model = self.model.as_ref().expect("the stream is created");
-        // The model has the rules of format 6 for the messages that nobody wants.
-        let may_change_keep = ctx.record.formats.oldest.has(Feature::RetentionChanges);
         let (mut options, mut extras) = (model.options, model.extras.clone());
         // One limit changes at a time. The order in which two of them remove messages is open.
         match self.rng.below(50) {
@@ -135,11 +132,11 @@ impl Remover {
                 return PullOp::Remove { from, before: from + self.rng.below(12), filter };
             }
             15 if extras.allows_ttl && model.has_room() => return self.publish_with_ttl(ctx),
-            16 | 17 if may_change_keep && extras.keep == Keep::Limits => {
+            16 | 17 if extras.keep == Keep::Limits => {
                 extras.keep = Keep::WhileWanted;
             }
             16 if extras.keep == Keep::WhileWanted => extras.keep = Keep::Limits,
-            18 if ctx.record.formats.newest.has(Feature::MessageTtls) => return PullOp::AllowTtl,
+            18 => return PullOp::AllowTtl,
             _ => {
                 let count = self.rng.range(1, 4);
                 return PullOp::Publish((0..count).map(|_| self.message(ctx)).collect());
@@ -172,8 +169,7 @@ impl Remover {
             1..6 => Rollup::Subject,
             _ => Rollup::None,
         };
-        let has_filter =
-            ctx.record.formats.newest.has(Feature::FilterConditions) && self.rng.chance(1, 8);
+        let has_filter = self.rng.chance(1, 8);
         let subject_filter = self.rng.pick(&FILTERS).filter(|_| has_filter).map(|it| (*it).into());
         let last = model.last_match(subject_filter.as_ref().unwrap_or(&message.subject));
         let has_condition = has_filter || self.rng.chance(1, 4);
@@ -246,10 +242,6 @@ impl Remover {
 }
 
 impl Workload for Remover {
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.newest.has(Feature::JetStream)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         let stream = self.stream.key.clone();
         if self.must_read {
@@ -258,7 +250,7 @@ impl Workload for Remover {
         let op = match self.planned.take() {
             Some(op) => op,
             None if ctx.record.is_closing => return Next::Done,
-            None if self.model.is_none() => self.create(ctx),
+            None if self.model.is_none() => self.create(),
             None if self.rng.chance(1, 3) => return Next::Call(self.consume()),
             None if self.rng.chance(1, 40) => {
                 let mut update = StreamUpdate::default();

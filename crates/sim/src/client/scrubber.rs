@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::KeyRange;
-use atoll_base::{Feature, NodeId, Rng, Role, ShardId, Time};
+use atoll_base::{NodeId, Rng, Role, ShardId, Time};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
 use atoll_cluster::{Protocol, RequestBody, ResponseBody};
 
@@ -71,19 +71,13 @@ impl Scrubber {
     fn begin(&mut self, ctx: &mut ClientContext<'_>) {
         let mut shards = ctx.shell.user_shards();
         shards.extend(ctx.record.catalog.descriptors().filter(|it| !it.dropped).map(|it| it.shard));
-        if ctx.record.is_closing && !ctx.record.formats.oldest.has(Feature::Checks) {
-            self.uncompared.clear();
-        }
         let shard = match self.checker.changed_copy() {
             Some((shard, _)) => Some(shard),
             None if self.uncompared.is_empty() => return,
             None if ctx.record.is_closing => self.uncompared.last().copied(),
             None => self.rng.pick(&shards).copied(),
         };
-        let descriptor = shard.and_then(|shard| ctx.shell.descriptor(shard));
-        let Some(descriptor) =
-            descriptor.filter(|_| ctx.record.formats.newest.has(Feature::Checks))
-        else {
+        let Some(descriptor) = shard.and_then(|shard| ctx.shell.descriptor(shard)) else {
             return self.start(ctx);
         };
         let copies = descriptor.members.iter().filter(|it| it.role != Role::Witness);

@@ -155,10 +155,6 @@ impl SemaphoreUser {
 }
 
 impl Workload for SemaphoreUser {
-    fn can_begin(&self, _: &ClientContext<'_>) -> bool {
-        true
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         if let Some(op) = self.cleanup.last() {
             return Next::Call(self.lock.command(op.clone()));

@@ -37,8 +37,6 @@ const USER: &str = "app";
 
 /// The calls of a [`Sequential`] client, and the check of their results.
 pub(crate) trait Workload {
-    /// Whether the cluster's format allows the workload.
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool;
     /// What to do now that the last call has a result.
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next;
     /// Whether its calls only poll until a time has come.
@@ -148,10 +146,7 @@ impl<W: Workload> Sequential<W> {
             self.is_done = true;
             return;
         }
-        self.has_begun = self.has_begun || self.workload.can_begin(ctx);
-        if !self.has_begun {
-            return self.rest(MAIN, ctx);
-        }
+        self.has_begun = true;
         if std::mem::take(&mut self.must_restart) {
             (0..self.calls.len()).for_each(|slot| self.requests.drop_job(slot));
             self.calls = Default::default();

@@ -1,7 +1,7 @@
 //! Two users who create and delete semaphores in one shard, until one of them has its share.
 
 use atoll_api::{LockOp, Op, OwnedOp};
-use atoll_base::{Failure, Feature, Rng, ShardId};
+use atoll_base::{Failure, Rng, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::ClientContext;
@@ -49,11 +49,6 @@ impl ShareUser {
 }
 
 impl Workload for ShareUser {
-    /// A leader that has yet to learn of the format would apply a command without its user.
-    fn can_begin(&self, ctx: &ClientContext<'_>) -> bool {
-        ctx.record.formats.oldest.has(Feature::ResourceOwners)
-    }
-
     fn next(&mut self, ctx: &mut ClientContext<'_>) -> Next {
         self.task = self.task.or_else(|| self.choose(ctx));
         let Some((number, task)) = self.task else { return Next::Done };

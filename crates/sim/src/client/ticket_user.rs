@@ -4,15 +4,15 @@
 //! A transaction writes a key in one or two shards. Some have an id of the caller, and two
 //! coordinators race to commit them. A coordinator may pause or crash at any step.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{
-    Command, CommandId, IntentOp, IntentReply, Op, OwnedOp, PartKey, PutOp, Reply, TxnId, TxnStep,
+    Command, CommandId, IntentOp, IntentReply, Op, OwnedOp, PartKey, PutOp, Reply, TxnStep,
     Unsettled,
 };
-use atoll_base::{ClientId, Code, Failure, Feature, Happened, Rng, Sequence, ShardId};
+use atoll_base::{ClientId, Code, Failure, Happened, Rng, Sequence, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::{self, Coordinator, Division, Outcome, Plan, Request, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
@@ -81,8 +81,6 @@ pub(crate) struct TicketUser {
     /// The id of the last transaction, and its user.
     last_id: (ClientId, Sequence),
     sender: User,
-    /// The attempts that began while a node did not record the users of commands yet.
-    ownerless: BTreeSet<TxnId>,
     ticket: Option<Ticket>,
     /// The groups whose keys are read before the next transaction.
     unread: Vec<usize>,
@@ -102,7 +100,6 @@ impl TicketUser {
             coordinators: Default::default(),
             unsettled: VecDeque::new(),
             sender: None,
-            ownerless: BTreeSet::new(),
             ticket: None,
             unread: Vec::new(),
             checker: Tickets::default(),
@@ -143,8 +140,7 @@ impl TicketUser {
             let body = RequestBody::Get { key: to.key.clone(), at: None, consistency };
             return self.send(ASKER, Job::Read(group), call_to(to, body), ctx);
         }
-        let can_begin = ctx.record.formats.newest.has(Feature::CrossShardTransactions)
-            && self.groups.iter().all(|group| group.exists(ctx));
+        let can_begin = self.groups.iter().all(|group| group.exists(ctx));
         match self.ticket {
             Some(_) => self.ask(ctx),
             None if ctx.record.is_closing => self.is_done = true,
@@ -159,7 +155,6 @@ impl TicketUser {
     }
 
     fn begin(&mut self, ctx: &mut ClientContext<'_>) {
-        let format = ctx.record.formats.newest;
         let mut written: Vec<usize> = (0..self.groups.len()).collect();
         self.rng.shuffle(&mut written);
         written.truncate(if self.rng.chance(2, 3) { WIDTH } else { 1 });
@@ -177,14 +172,13 @@ impl TicketUser {
         }
         self.last_id.1 = self.last_id.1.next();
         let mut id = id_of(self.last_id);
-        let anchor = if format.has(Feature::CommitOnce) && self.rng.chance(1, 3) {
+        let anchor = if self.rng.chance(1, 3) {
             id.checksum = Some(value as u32);
             self.commit_once(&plan, id, ctx)
         } else {
             self.commit(&plan, id, ctx)
         };
-        let has_owners = format.has(Feature::ResourceOwners);
-        let names_user = has_owners && self.sender.is_some() && self.rng.chance(1, 2);
+        let names_user = self.sender.is_some() && self.rng.chance(1, 2);
         self.ticket = Some(Ticket { id, anchor, names_user });
         let most_ms = *self.rng.pick(&[1, 10, 300]).expect("not empty");
         self.rest(ASKER, most_ms, ctx);
@@ -201,7 +195,7 @@ impl TicketUser {
             }
             Ok(Division::Several(parts)) => {
                 let anchor = parts[0].key.clone();
-                self.coordinate(0, id, Coordinator::commit(id, parts), ctx);
+                self.coordinate(0, Coordinator::commit(id, parts), ctx);
                 anchor
             }
             other => unreachable!("puts were divided as {other:?}"),
@@ -218,21 +212,12 @@ impl TicketUser {
             };
             let attempt = id_of((ClientId(self.rng.next_u64() | 1), Sequence(1)));
             let coordinator = Coordinator::commit(attempt, parts).once(id, true);
-            self.coordinate(at, attempt, coordinator.in_format(ctx.record.formats.newest), ctx);
+            self.coordinate(at, coordinator, ctx);
         }
         anchor
     }
 
-    fn coordinate(
-        &mut self,
-        at: usize,
-        attempt: CommandId,
-        coordinator: Coordinator,
-        ctx: &mut ClientContext<'_>,
-    ) {
-        if !ctx.record.formats.oldest.has(Feature::ResourceOwners) {
-            self.ownerless.insert(attempt.into());
-        }
+    fn coordinate(&mut self, at: usize, coordinator: Coordinator, ctx: &mut ClientContext<'_>) {
         self.coordinators[at] = Some(Running { coordinator, user: self.sender.clone(), open: 0 });
         let most_ms = *self.rng.pick(&[1, 1, 50]).expect("not empty");
         self.rest(at * WIDTH, most_ms, ctx);
@@ -265,19 +250,12 @@ impl TicketUser {
         user: &User,
         ctx: &mut ClientContext<'_>,
     ) {
-        if user.is_some() && ctx.record.formats.newest.has(Feature::ResourceOwners) {
+        if user.is_some() {
             name_user(&mut request.body, SENDER);
         }
-        let forgets_ownerless = matches!(
-            &request.body,
-            RequestBody::Command(Command { op: Op::Intent(IntentOp::Forget { txn, .. }), .. })
-                if self.ownerless.contains(txn)
-        );
         request.body = as_user(request.body, user);
         let slot = at * WIDTH + request.number;
-        let mut call = RetryingCall::of_txn(request, TIMEOUT);
-        // Only a node deletes a decision without an owner. The end of the run checks that it has.
-        call.may_be_denied = forgets_ownerless && user.is_some();
+        let call = RetryingCall::of_txn(request, TIMEOUT);
         self.send(slot, Job::Step, call, ctx);
     }
 
@@ -327,10 +305,9 @@ impl TicketUser {
         let any = self.rng.pick(&users).expect("not empty");
         let user = if is_last { &self.sender } else { any };
         let mut body = txn::outcome_query((*id).into(), id.checksum.filter(|_| is_last), anchor);
-        let has_owners = ctx.record.formats.newest.has(Feature::ResourceOwners);
         if *names_user {
             name_user(&mut body, SENDER);
-        } else if has_owners && user.is_some() && !is_last && self.rng.chance(1, 2) {
+        } else if user.is_some() && !is_last && self.rng.chance(1, 2) {
             name_user(&mut body, "");
         }
         let mut call = call_to(anchor.clone(), as_user(body, user));

@@ -8,7 +8,7 @@ use atoll_api::{
     Expiry, JoinOp, KeyEnd, KeyRange, LeaseOp, LeaseReply, NewMessage, Op, PutOp, RangeQuery,
     Reply, StreamOp, StreamOptions, Token, TxnOp, TxnStep, Worker,
 };
-use atoll_base::{Code, Failure, Feature, LeaseId, Revision, Rng, ShardId, Time, Timestamp};
+use atoll_base::{Code, Failure, LeaseId, Revision, Rng, ShardId, Time, Timestamp};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
@@ -188,8 +188,6 @@ impl TimeUser {
             return;
         }
         let next = match slot {
-            // Earlier formats don't promise the true time beside wrong clocks.
-            _ if !ctx.has(Feature::UnreliableDates) => None,
             WRITER => (!self.has_written_last).then(|| self.next_of_writer(ctx)),
             READER => Some(self.next_of_reader(ctx)),
             PUBLISHER => self.next_of_publisher(ctx),

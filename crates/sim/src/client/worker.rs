@@ -13,7 +13,7 @@ use atoll_api::{
     Op, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep,
     Worker, WorkerReport, WorkerState, dead_letters_of,
 };
-use atoll_base::{ClientId, Code, Feature, Rng, Sequence, ShardId};
+use atoll_base::{ClientId, Code, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
@@ -98,10 +98,6 @@ pub(crate) struct StreamUsers {
     has_one_shots: bool,
     /// It is a work stream, whose publishers also delay jobs, cancel them and run them at once.
     has_cancels: bool,
-    /// No later offset was published in format 1 or 2, whose delays never begin again.
-    old_offset_max: u64,
-    /// A job that is run at once before the next audit.
-    late_job: Option<u64>,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     /// Its consumer at the last audit.
@@ -130,8 +126,6 @@ impl StreamUsers {
             repeats: [None; PUBLISHERS],
             created: 0,
             has_cancels: false,
-            old_offset_max: 0,
-            late_job: None,
             members: (0..slots).map(|_| Member::default()).collect(),
             is_settled: false,
             audited: None,
@@ -186,8 +180,7 @@ impl StreamUsers {
         }
         let published: usize = self.seen.iter().map(|it| it.published.len()).sum();
         let publishes = !ctx.record.is_closing && published < MESSAGES_MAX;
-        let may_cancel = self.has_cancels && ctx.has(Feature::QueuedJobs);
-        if may_cancel && publishes && slot < PUBLISHERS && self.rng.chance(1, 2) {
+        if self.has_cancels && publishes && slot < PUBLISHERS && self.rng.chance(1, 2) {
             return self.change_job(slot, ctx);
         }
         match slot {
@@ -208,9 +201,6 @@ impl StreamUsers {
             let body = Bytes::copy_from_slice(&value.to_be_bytes());
             let delay_ms = if self.has_cancels { 400 * self.rng.below(2) } else { 0 };
             messages.push(NewMessage { body, delay_ms, ..NewMessage::default() });
-        }
-        if !ctx.record.formats.oldest.has(Feature::EntryTime) {
-            self.old_offset_max = self.seen[0].published.len() as u64;
         }
         let body = Self::stream_command(StreamOp::Publish { stream: self.stream(0), messages });
         self.begin(slot, (0, Job::Publish(numbers)), body, ctx);
@@ -266,13 +256,6 @@ impl StreamUsers {
         };
         let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
         let stream = self.stream(self.done);
-        if let Some(offset) = self.late_job.take() {
-            // Allowed by docs/design/clocks.md: "Formats 1 and 2 did not record when a delay began, so their delays end late instead of beginning again"
-            atoll_base::cov_mark!("exempt: a wrong clock had delayed a job of an old format");
-            let op = QueueOp::RunNow(QueuedJobId::new(None, offset));
-            let body = Self::stream_command(StreamOp::Queue { stream, op });
-            return self.begin(0, (0, Job::Other), body, ctx);
-        }
         let (job, body) = match (self.is_settled, self.is_read) {
             _ if publishes => {
                 return self.requests.set_timer(0, Duration::from_millis(20), ctx);
@@ -286,13 +269,6 @@ impl StreamUsers {
             (true, true) => (Job::ReadDead, read(dead_letters_of(&stream))),
         };
         self.begin(0, (self.done, job), body, ctx);
-    }
-
-    /// The first open job, if all of them are delayed and were published in format 1 or 2.
-    fn old_job(&self, consumer: &ConsumerInfo) -> Option<u64> {
-        let open = &consumer.unacknowledged;
-        let are_old = *open.last()? <= self.old_offset_max;
-        (are_old && consumer.delayed == open.len() as u64).then_some(open[0])
     }
 
     fn work(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
@@ -411,10 +387,7 @@ impl StreamUsers {
             }
             (Job::Lease, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
                 self.members[slot].worker = Some(Worker { lease: id, number: 1 });
-                let can_report = ctx.has(Feature::WorkerReports);
-                self.all_report &= can_report;
-                self.members[slot].reports =
-                    can_report && (self.all_report || self.rng.chance(1, 2));
+                self.members[slot].reports = self.all_report || self.rng.chance(1, 2);
             }
             (Job::Join, _) => self.members[slot].is_joined = true,
             (Job::Take, ResponseBody::Stream(StreamQueryResponse::Deliveries(all))) => {
@@ -443,9 +416,6 @@ impl StreamUsers {
                 // A backoff follows the wall clocks, so it waits until the nodes have accepted a time.
                 ctx.record.time.is_awaited |=
                     status.info.consumers.iter().any(|it| it.paused + it.delayed > 0);
-                if ctx.record.time.may_have_been_ahead() && ctx.has(Feature::QueuedJobs) {
-                    self.late_job = status.info.consumers.first().and_then(|it| self.old_job(it));
-                }
                 self.audited = status.info.consumers.first().cloned();
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {

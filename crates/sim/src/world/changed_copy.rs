@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use atoll_base::{Feature, NodeId, Role, ShardId};
+use atoll_base::{NodeId, Role, ShardId};
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_storage::{Direction, Engine, Tree, WriteBatch};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ type Row = (Bytes, Bytes);
 impl World {
     /// Returns whether the run has a scrub, and a copy that the scrub can repair.
     pub(super) fn change_copy(&mut self) -> bool {
-        if self.agents.scrubber.is_none() || !self.record.formats.oldest.has(Feature::Checks) {
+        if self.agents.scrubber.is_none() {
             return false;
         }
         let shards = self.shell.user_shards().into_iter().chain(self.observer.leaderless.shard);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Feature, NodeId, cov_mark};
+use atoll_base::{NodeId, cov_mark};
 use atoll_state_machine::{TIME_AHEAD_MAX_MS, knobs};
 
 use super::{LIVENESS_BOUND, Phase, SimNode, World};
@@ -146,9 +146,7 @@ impl World {
 
     /// Describes a write with a TTL that has yet to succeed beside the lasting wrong clock.
     pub(super) fn missing_ttl_write(&self) -> Option<String> {
-        let format = self.record.catalog.format().max(self.shell.mix.first_format());
-        let has_user =
-            self.shell.mix.time_user_seed.is_some() && format.has(Feature::UnreliableDates);
+        let has_user = self.shell.mix.time_user_seed.is_some();
         let is_tried = self.has_lasting_wrong_clock() && has_user;
         if !is_tried || self.record.time.ttl_written_at >= self.healed {
             return None;

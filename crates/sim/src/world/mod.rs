@@ -46,7 +46,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
-use atoll_base::{Feature, LogIndex, NodeId, Rng, ShardId, Time};
+use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
 use crate::check::availability::Service;
 use crate::check::false_alarm::FalseAlarm;
@@ -234,9 +234,7 @@ impl World {
     }
 
     fn populate(&mut self) {
-        let keeps_zeros = self.shell.mix.first_format().has(Feature::ExactCounterDeletes);
-        self.observer.leaderless.checker.has_old_additions = !keeps_zeros;
-        self.observer.first_format = self.shell.mix.upgrades.as_ref().map(|it| it.first);
+        self.observer.has_upgrade = self.shell.mix.upgrade.is_some();
         for descriptor in &self.shell.founding {
             let voters = descriptor.members.iter().map(|member| member.node);
             self.observer.logs.voters(descriptor.shard, voters);
@@ -508,12 +506,7 @@ impl World {
                             lane.state_machine(shard).filter(|_| lane.leads(shard))
                     {
                         let wall = node.clock.wall(self.fabric.now());
-                        stream_reads::check(
-                            machine,
-                            &node.engine,
-                            wall,
-                            self.shell.mix.first_format(),
-                        )?;
+                        stream_reads::check(machine, &node.engine, wall)?;
                     }
                 }
             }

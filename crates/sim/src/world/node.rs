@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Feature, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
-    Timestamp,
+    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time, Timestamp,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
@@ -119,7 +118,7 @@ impl SimNode {
             running: None,
             paused_until: Time::ZERO,
             disk_stall: Duration::ZERO,
-            format: ClusterFormat::FIRST,
+            format: ClusterFormat::OLDEST,
             is_disk_hanging: false,
             old_entry: None,
             is_damaged: false,
@@ -232,7 +231,7 @@ impl SimNode {
             self.format = self.format.max(shell.mix.first_format());
         }
         let format = self.format;
-        if format > ClusterFormat::FIRST {
+        if format > ClusterFormat::OLDEST {
             self.give_all(|| Input::Format(format), fabric);
         }
         Ok(())
@@ -511,9 +510,7 @@ impl SimNode {
             WriteEnd::Done(done) => {
                 let was_full = std::mem::take(&mut running.disk_full);
                 let pins = running.log.take_pins();
-                if self.format.has(Feature::LogRewrites) {
-                    running.log.allow_rewrites(self.id, shell);
-                }
+                running.log.allow_rewrites(self.id, shell);
                 for (lane, write, entries) in done {
                     fabric.trace.fold(&[5, fabric.now().0, self.id.0, write.ticket.0]);
                     observer.durable(self.id, &write)?;

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{Event, EventKind};
-use atoll_base::{
-    ClusterFormat, Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark,
-};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_node::{LogWrite, Output};
@@ -44,8 +42,8 @@ pub(crate) struct Observer {
     pub(crate) leaderless: LeaderlessObserver,
     /// The newest catalog that any replica has applied.
     pub(super) catalog: Catalog,
-    /// Set if the cluster begins at a released format.
-    pub(super) first_format: Option<ClusterFormat>,
+    /// Whether the cluster begins at the format of the previous release.
+    pub(super) has_upgrade: bool,
     /// The node that the catalog has just removed from the leaderless shard.
     pub(super) leaderless_removal: Option<NodeId>,
     /// The node that has just installed a snapshot.
@@ -277,13 +275,11 @@ impl Observer {
     }
 
     fn check_format(&self, record: &LogRecord) -> Result<(), Violation> {
-        let (Some(first), LogRecord::Entry { shard, entry }) = (self.first_format, record) else {
-            return Ok(());
-        };
-        let format = first.max(self.catalog.format());
-        match Some(*shard) == self.leaderless.shard {
-            true => formats::check_update(entry, format),
-            false => formats::check(entry, format),
+        match record {
+            LogRecord::Entry { entry, .. } if self.has_upgrade => {
+                formats::check(entry, self.catalog.format())
+            }
+            _ => Ok(()),
         }
     }
 

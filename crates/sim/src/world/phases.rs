@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Feature, NodeId, ShardId, Time};
+use atoll_base::{ClusterFormat, NodeId, ShardId, Time};
 use atoll_cluster::{ReplicaStatus, ReportedState};
 use atoll_raft::Role;
 
@@ -15,7 +15,6 @@ use crate::check::{Violation, placement, require};
 use crate::client::jobs::{Job, Then};
 use crate::client::prober::Prober;
 use crate::client::range_user::SCRATCH;
-use crate::client::record::KnownFormats;
 use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
 use crate::regions::Expected;
@@ -96,7 +95,8 @@ impl World {
         self.inspections += 1;
         self.observer.leaderless.quiet_inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
-        self.record.formats = KnownFormats::of(self.nodes.iter().map(|it| it.format));
+        self.record.has_upgraded_nodes =
+            self.nodes.iter().all(|it| it.format == ClusterFormat::NEWEST);
         self.inspect_nodes(match self.inspections {
             _ if matches!(self.phase, Phase::Scrubbing) => CheckLevel::Glance,
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
@@ -191,8 +191,7 @@ impl World {
     }
 
     fn enter_last_phase(&mut self) {
-        let has_limits = self.observer.catalog.format().has(Feature::HistoryLimits);
-        if self.shell.shape.empties && has_limits {
+        if self.shell.shape.empties {
             self.damage_only_copies();
             self.enter(Phase::Emptying);
         } else if self.shell.shape.has_false_alarm {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_base::{Feature, LogIndex, NodeId, Rng, ShardId, cov_mark};
+use atoll_base::{LogIndex, NodeId, Rng, ShardId, cov_mark};
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_node::records;
 use atoll_storage::Engine;
@@ -66,20 +66,9 @@ impl World {
             let failed =
                 |checker| move |error| Violation::new(checker, format!("shard {id}: {error}"));
             lookups::check(shard, &mut rng).map_err(failed("lookups"))?;
-            restores::check(shard, self.time_decreases_max(), &mut rng)
-                .map_err(failed("restore"))?;
+            restores::check(shard, &mut rng).map_err(failed("restore"))?;
         }
         Ok(())
-    }
-
-    /// How often the times within one stream may decrease.
-    fn time_decreases_max(&self) -> usize {
-        // Allowed by docs/design/clocks.md: "If a stream's last message is from before format 3 when
-        // its shard's time is corrected, the next message gets the corrected time."
-        let upgrades = self.shell.mix.upgrades.as_ref();
-        let is_old = upgrades.is_some_and(|it| !it.first.has(Feature::NewestMessageStamps));
-        let may_correct = self.nodes.iter().any(|it| it.format.has(Feature::TimeCorrections));
-        usize::from(is_old && may_correct && self.record.time.has_jumped())
     }
 
     /// Compares the rescued states with the replicas of a node that has just had a turn.

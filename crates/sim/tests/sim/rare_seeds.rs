@@ -74,14 +74,3 @@ fn range_user_accepts_that_its_session_has_expired_while_the_nodes_slept() {
     let options = Options { extras: Some(extras.collect()), ..Options::new(3_173) };
     assert_eq!(run(&options).violation, None);
 }
-
-#[test]
-fn some_upgrade_meets_a_retry_that_earlier_rules_have_begun() {
-    let reaches = |seed| {
-        let extras = Some(vec![Extra::OldFormat, Extra::DeadLetters]);
-        let outcome = run(&Options { extras, ..Options::new(seed) });
-        assert!(outcome.is_ok(), "{outcome}");
-        outcome.marks.contains_key("a retry from before an upgrade got a due time")
-    };
-    assert!((0..100).any(reaches));
-}

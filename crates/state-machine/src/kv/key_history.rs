@@ -104,5 +104,5 @@ fn damaged_version(key: &[u8], revision: Revision) -> Failure {
     let key = key.escape_ascii().to_string();
     let refusal = Refusal::DamagedVersion { key: &key, revision: revision.0 };
     // A node does not return this while it can fetch the value from another voter.
-    Failure { retry: Retry::Never, ..refusal.into() }
+    Failure::from(refusal).with_retry(Retry::Never)
 }

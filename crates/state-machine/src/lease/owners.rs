@@ -56,6 +56,6 @@ impl Owners {
         }
         let refusal = Refusal::LeaseShare { user: &owner.user, count, shard: shard.0, limit };
         // The refusal is stored with its command, so a retry can't succeed.
-        Err(Failure { retry: Retry::Never, ..refusal.into() })
+        Err(Failure::from(refusal).with_retry(Retry::Never))
     }
 }

@@ -86,7 +86,7 @@ impl LockTable {
             "the names and values of the locks of shard {shard} have {bytes} bytes, limit \
              {BYTES_MAX}"
         );
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+        Err(Failure::new(Code::Overloaded, text).with_retry(Retry::Never))
     }
 
     fn get_or_insert(&mut self, name: &Bytes) -> &mut Lock {

@@ -79,7 +79,7 @@ pub(super) fn no_consumer(name: &[u8], consumer: &[u8]) -> Failure {
 
 pub(super) fn too_many_consumers(name: &[u8], limit: usize) -> Stop {
     let (stream, limit) = (&text(name).to_string(), limit as u64);
-    full(Refusal::TooManyConsumers { stream, limit }.to_string())
+    full_for(Refusal::TooManyConsumers { stream, limit })
 }
 
 pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
@@ -92,8 +92,13 @@ pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
 }
 
 /// An `Overloaded` refusal. It is stored, so only a retry with a new command id can succeed.
+pub(super) fn full_for(refusal: Refusal<'_>) -> Stop {
+    Stop::Refused(Failure::from(refusal).with_retry(Retry::Never))
+}
+
+/// As [`full_for`], for a reason that no caller needs to recognize.
 pub(super) fn full(text: String) -> Stop {
-    Stop::Refused(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+    Stop::Refused(Failure::new(Code::Overloaded, text).with_retry(Retry::Never))
 }
 
 impl StreamTable {

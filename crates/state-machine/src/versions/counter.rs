@@ -106,7 +106,7 @@ pub(super) fn add(row: &mut Row, version: Version, amount: i128) -> Result<(), D
     Ok(())
 }
 
-/// As [`add`], for an addition that was accepted without [`atoll_base::Feature::ExactCounterDeletes`].
+/// As [`add`], for an addition that was accepted before format 6, which keeps a sum of zero.
 pub(super) fn add_dropping_zero(
     row: &mut Row,
     version: Version,

@@ -203,7 +203,7 @@ impl WatchHub {
             let message =
                 format!("shard {} has {limit} watchers, the limit", state_machine.shard());
             let retry = Retry::After(std::time::Duration::from_secs(1));
-            return Err(Failure { retry, ..Failure::new(Code::Overloaded, message) });
+            return Err(Failure::new(Code::Overloaded, message).with_retry(retry));
         }
         self.index.insert(id, &request.start, &request.end);
         let from = request.from.unwrap_or(self.through.next());

@@ -70,7 +70,7 @@ fn numbers_are_added_within_their_bounds() {
                 run(&mut replica, 1, Op::Txn(txn(vec![TxnStep::put("n", value)])));
             }
             let result = add_at(&mut replica, stamp, increment.clone());
-            assert_eq!(result.map_err(|it| cause(&it, None).unwrap()), expected, "{old:?}");
+            assert_eq!(result.map_err(|it| cause(&it).unwrap()), expected, "{old:?}");
             let value = expected.map_or(old.map(str::to_owned), |it| Some(it.to_string()));
             assert_eq!(stored(&replica).map(|it| it.0), value);
         }

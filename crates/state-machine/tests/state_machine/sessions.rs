@@ -186,7 +186,7 @@ fn id_with_another_checksum_is_refused_and_keeps_its_reply() {
     let unchecked = replica.run(2, request(2, None));
     replica.reopen();
     let refusal = replica.run(3, request(1, Some(8)));
-    assert_eq!(atoll_api::refusal::cause(failure(&refusal), None), Some("id_reused"));
+    assert_eq!(atoll_api::refusal::cause(failure(&refusal)), Some("id_reused"));
     assert_eq!(replica.run(4, request(1, Some(7))), first);
     // During an upgrade, a request and its retry may pass nodes of which only one adds a checksum.
     assert_eq!(replica.run(5, request(1, None)), first);

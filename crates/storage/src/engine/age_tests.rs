@@ -51,7 +51,10 @@ fn dropped_keyspaces_leave_no_files() {
             engine.drop_keyspace(keyspace).unwrap();
         }
         settle(&engine);
-        files_below(dir.path()).len()
+        // The list of trees has up to four tables.
+        let in_list = files_below(&dir.path().join("fjall/keyspaces/0")).len();
+        assert!(in_list < 12, "{in_list}");
+        files_below(dir.path()).len() - in_list
     };
     assert_eq!(files_after(1..4), files_after(4..19));
 }
@@ -111,21 +114,14 @@ fn erasure_removes_an_overwritten_value_or_says_that_it_lacks_space() {
     }
 }
 
-/// Opens the folder as the released builds do, and adds a table for each key to `TREE`.
-fn run_released_build(dir: &Path, had: usize, added: std::ops::Range<u32>) {
+/// Writes a folder as the first releases did, with a table for each key of `TREE`.
+fn run_released_build(dir: &Path, added: std::ops::Range<u32>) {
     let db = Database::builder(dir.join("fjall")).open().unwrap();
     let [own, tree] =
         ["engine", "current-1"].map(|it| db.keyspace(it, KeyspaceCreateOptions::default).unwrap());
-    let mark = persisted::PersistedMark::open(&crate::RealDisk, dir).unwrap();
-    let count = own
-        .get("persisted")
-        .unwrap()
-        .map_or(0, |it| u64::from_le_bytes(*it.first_chunk().unwrap()));
-    assert!(count >= mark.count(), "{count} flushes, {} are acknowledged", mark.count());
-    own.insert("persisted", mark.count().to_le_bytes()).unwrap();
+    own.insert("persisted", 0_u64.to_le_bytes()).unwrap();
     // Otherwise a thread of the library may write the journal after the database was dropped.
     db.persist(PersistMode::SyncAll).unwrap();
-    assert_eq!(tree.len().unwrap(), had);
     for key in added {
         let mut table = tree.start_ingestion().unwrap();
         table.write(key.to_be_bytes(), "v").unwrap();
@@ -134,21 +130,9 @@ fn run_released_build(dir: &Path, had: usize, added: std::ops::Range<u32>) {
 }
 
 #[test]
-fn released_builds_and_this_reference_take_turns() {
-    let dir = tempfile::tempdir().unwrap();
-    for round in 0..3 {
-        let engine = open(dir.path());
-        flush(&engine, TREE, 2 * round..2 * round + 1, Some(1));
-        assert_eq!(keys(&engine, TREE), 2 * round as usize + 1);
-        drop(engine);
-        run_released_build(dir.path(), 2 * round as usize + 1, 2 * round + 1..2 * round + 2);
-    }
-}
-
-#[test]
 fn aged_folder_of_a_released_build_heals() {
     let dir = tempfile::tempdir().unwrap();
-    run_released_build(dir.path(), 0, 0..80);
+    run_released_build(dir.path(), 0..80);
     assert!(files_below(dir.path()).len() > 80);
     let engine = open(dir.path());
     settle(&engine);

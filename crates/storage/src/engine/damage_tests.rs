@@ -224,7 +224,11 @@ fn moved_range_is_freed_within_files_that_have_other_keys() {
 fn damaged_table_ends_the_compactions_of_its_tree_only() {
     let dir = tempfile::tempdir().unwrap();
     let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
-    flush(&engine, changes(0..8, Some(1)));
+    let mut small = WriteBatch::new();
+    (0..200_u32).for_each(|key| {
+        _ = small.put(TREE, key.to_be_bytes().to_vec(), value(key, 1)[..500].to_vec())
+    });
+    flush(&engine, small);
     let files = super::tests::files_below(dir.path());
     flip(files.iter().max_by_key(|it| it.metadata().unwrap().len()).unwrap(), 4);
     let other = Tree::Current(KeyspaceId(2));

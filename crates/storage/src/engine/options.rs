@@ -36,7 +36,7 @@ impl Default for LsmOptions {
             memtable_bytes: 32 << 20,
             compression: Compression::Lz4,
             compaction_free_bytes_min: 0,
-            format: ClusterFormat::FIRST,
+            format: ClusterFormat::OLDEST,
         }
     }
 }

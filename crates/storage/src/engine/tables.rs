@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use atoll_base::{Feature, KeyspaceId};
+use atoll_base::KeyspaceId;
 use bytes::Bytes;
 use lsm_tree::config::{FilterPolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, Cache, DescriptorTable, SeqNo, SequenceNumberCounter};
@@ -268,9 +268,7 @@ impl Tables {
     fn separate(&self, tree: Tree, run: &Run, flushes: &mut Flushes) -> Result<(), EngineError> {
         let is_done = flushes.separated.contains_key(&tree) || flushes.taken.contains(&tree);
         let mut values = run.iter().filter_map(|(_, value)| value.as_ref());
-        let is_needed = tree != Tree::Meta
-            && self.list.values.format().has(Feature::ValueFiles)
-            && values.any(|value| is_separable(value));
+        let is_needed = tree != Tree::Meta && values.any(|value| is_separable(value));
         if is_done || !is_needed {
             return Ok(());
         }

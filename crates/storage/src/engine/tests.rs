@@ -360,7 +360,7 @@ fn engine_that_lost_a_persist_is_damaged() {
         mark.record(mark.count() + 1, mark.meta_version() + 100).unwrap();
     };
     let losses: [&dyn Fn(&std::path::Path); 4] =
-        [&remove("fjall"), &remove("fjall/keyspaces/0"), &remove("fjall/keyspaces/3"), &go_back];
+        [&remove("fjall"), &remove("fjall/keyspaces/0"), &remove("fjall/keyspaces/2"), &go_back];
     for lose in losses {
         let dir = tempfile::tempdir().unwrap();
         let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
@@ -498,12 +498,14 @@ fn failed_flush_resumes() {
 fn partial_flush_is_completed_on_open() {
     let dir = tempfile::tempdir().unwrap();
     interrupted_flush(dir.path());
-    let db = ::fjall::Database::builder(dir.path().join("fjall")).open().unwrap();
-    let tree = db.keyspace("current-1", ::fjall::KeyspaceCreateOptions::default).unwrap();
-    let mut run = tree.start_ingestion().unwrap();
+    // The second tree has got its run.
+    let (folder, seqno) =
+        (dir.path().join("fjall/keyspaces/2"), lsm_tree::SequenceNumberCounter::new(1000));
+    let tree = lsm_tree::Config::new(folder, seqno.clone(), seqno).open().unwrap();
+    let mut run = tree.ingestion().unwrap();
     run.write(&b"k"[..], &b"2"[..]).unwrap();
     run.finish().unwrap();
-    drop((tree, db));
+    drop(tree);
     assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), AFTER);
 }
 

@@ -1,7 +1,7 @@
 //! The folders of the engine's trees, and the list that names them.
 //!
-//! The layout is that of the library fjall, which the released builds open: a node must be able to
-//! go back to one of them until its cluster is upgraded. The list is a tree itself, in folder 0.
+//! The layout is that of the library fjall, with which the first releases wrote their folders. The
+//! list is a tree itself, in folder 0.
 //! See `docs/formats/engine.md`.
 //!
 //! A tree's folder is complete before the list names it, and is deleted only after the list has
@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -36,35 +36,8 @@ const LIST_NUMBER: u64 = 0;
 const LIST_TABLES_MAX: usize = 4;
 const TABLE_BYTES: u64 = 64 << 20;
 
-/// The tree in which released builds count their flushes. They refuse a count that is too small.
-const COUNT_TREE: &str = "engine";
-const COUNT_KEY: &str = "persisted";
-/// They keep that count in a journal too, and can't open a folder that has none.
+/// A single empty file of this name marks a folder that fjall no longer writes.
 const JOURNAL: &str = "0.jnl";
-
-/// The settings that released builds read for each tree. This build ignores them.
-const RELEASED_SETTINGS: [(&str, &[u8]); 20] = [
-    ("compaction_strategy", b"LeveledCompaction"),
-    ("data_block_compression_policy", &[3, 0, 0, 1]),
-    ("data_block_hash_ratio_policy", &[1, 0, 0, 0, 0]),
-    ("data_block_restart_interval_policy", &[2, 10, 16]),
-    ("data_block_size_policy", &[1, 0, 16, 0, 0]),
-    ("expect_point_read_hits", &[0]),
-    ("filter_block_partitioning_policy", &[4, 0, 0, 0, 1]),
-    ("filter_block_pinning_policy", &[2, 1, 0]),
-    ("filter_policy", &[1, 1, 0, 0, 0, 32, 65]),
-    ("index_block_compression_policy", &[1, 0]),
-    ("index_block_partitioning_policy", &[4, 0, 0, 0, 1]),
-    ("index_block_pinning_policy", &[3, 1, 1, 0]),
-    ("index_block_restart_interval_policy", &[1, 1]),
-    ("level_count", &[7]),
-    ("leveled_l0_threshold", &[4]),
-    ("leveled_level_ratio_policy", &[1, 0, 0, 32, 65]),
-    ("leveled_target_size", &TABLE_BYTES.to_le_bytes()),
-    ("manual_journal_persist", &[1]),
-    ("max_memtable_size", &TABLE_BYTES.to_le_bytes()),
-    ("version", &[3]),
-];
 
 pub(super) type Trees = BTreeMap<Tree, Arc<StoredTree>>;
 
@@ -249,17 +222,15 @@ impl TreeList {
 
         let journals = this.journals()?;
         let is_own = matches!(&journals[..], [(_, 0)]);
-        let (mut trees, mut count_tree, mut lost) = (Trees::new(), None, Vec::new());
+        let (mut trees, mut lost) = (Trees::new(), Vec::new());
         let names = this.names()?;
         for (&number, name) in &names {
             this.next_number.fetch_max(number + 1, Relaxed);
             if !is_tree(&folder_of(&this.root, number))? {
-                // Released builds leave such a name after a crash, and write the tree again.
+                // Fjall left such a name after a crash, and wrote the tree again.
                 lost.push(number);
             } else if let Some(tree) = tree_named(name) {
                 trees.insert(tree, Arc::new(this.open_tree(number, tree)?));
-            } else if name == COUNT_TREE && !is_own {
-                count_tree = Some(this.open_tree(number, Tree::Meta)?);
             }
         }
         if let Some(number) = lost.first().filter(|_| is_own) {
@@ -269,35 +240,15 @@ impl TreeList {
         this.delete_unlisted(&names)?;
         if !is_own {
             lost.iter().try_for_each(|number| this.write_entry(*number, None))?;
-            this.take_over(count_tree, journals)?;
+            this.take_over(journals)?;
         }
         Ok((this, trees))
     }
 
-    /// Makes a new folder, or one that a released build has written, one that both builds open.
-    fn take_over(
-        &self,
-        count_tree: Option<StoredTree>,
-        journals: Vec<(PathBuf, u64)>,
-    ) -> Result<()> {
-        let count_tree =
-            count_tree.map_or_else(|| self.create_named(COUNT_TREE, Tree::Meta), Ok)?.lsm();
-        let mut table = count_tree.ingestion()?;
-        table.write(COUNT_KEY, u64::MAX.to_le_bytes())?;
-        table.finish()?;
-        for tree in [&count_tree, &self.list] {
-            merge_into_one_table(tree)?;
-        }
-        File::create(self.root.join("lock"))?;
-        let mut version = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(self.root.join("version"))?;
-        version.write_all(b"FJL\x03")?;
-        version.sync_all()?;
+    /// Marks a new folder, or one that fjall has written, as this build's.
+    fn take_over(&self, journals: Vec<(PathBuf, u64)>) -> Result<()> {
+        merge_into_one_table(&self.list)?;
         File::open(&self.root)?.sync_all()?;
-        // One empty journal marks the end of all this.
         File::create(self.root.join(JOURNAL))?.sync_all()?;
         for (path, _) in journals.iter().filter(|(path, _)| !path.ends_with(JOURNAL)) {
             fs::remove_file(path)?;
@@ -308,7 +259,7 @@ impl TreeList {
         Ok(())
     }
 
-    /// The journals of released builds, and their lengths.
+    /// Fjall's journals, and their lengths.
     fn journals(&self) -> io::Result<Vec<(PathBuf, u64)>> {
         let paths = own_entries(&self.root)?.into_iter().map(|entry| entry.path());
         let journals = paths.filter(|path| path.extension().is_some_and(|it| it == "jnl"));
@@ -373,13 +324,9 @@ impl TreeList {
 
     /// Creates an empty tree, durably.
     pub(super) fn create(&self, tree: Tree) -> Result<StoredTree> {
-        self.create_named(&tree_name(tree), tree)
-    }
-
-    fn create_named(&self, name: &str, tree: Tree) -> Result<StoredTree> {
         let created = self.open_tree(self.next_number.fetch_add(1, Relaxed), tree)?;
         File::open(self.root.join("keyspaces"))?.sync_all()?;
-        self.write_entry(created.number, Some(name))?;
+        self.write_entry(created.number, Some(&tree_name(tree)))?;
         Ok(created)
     }
 
@@ -390,21 +337,16 @@ impl TreeList {
         Ok(())
     }
 
-    /// Sets or deletes the name and the settings of a tree. After an error the list is as before.
+    /// Sets or deletes the name of a tree. After an error the list is as before.
     fn write_entry(&self, number: u64, name: Option<&str>) -> Result<()> {
         if self.list.table_count() >= LIST_TABLES_MAX {
             merge_into_one_table(&self.list)?;
         }
-        let key = |kind: &[u8], name: &str| [kind, &number.to_be_bytes(), name.as_bytes()].concat();
-        let settings = RELEASED_SETTINGS.map(|(setting, value)| (key(b"c", setting), value));
+        let key = [&b"n"[..], &number.to_be_bytes()].concat();
         let mut table = self.list.ingestion()?;
-        for (key, value) in
-            settings.into_iter().chain([(key(b"n", ""), name.unwrap_or("").as_bytes())])
-        {
-            match name {
-                Some(_) => table.write(key, value)?,
-                None => table.write_tombstone(key)?,
-            }
+        match name {
+            Some(name) => table.write(key, name.as_bytes())?,
+            None => table.write_tombstone(key)?,
         }
         table.finish()
     }

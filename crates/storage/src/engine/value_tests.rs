@@ -82,20 +82,6 @@ pub(super) fn of_round(keys: Range<u32>, round: u8) -> BTreeMap<u32, u8> {
 }
 
 #[test]
-fn values_are_separated_only_once_that_is_allowed() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
-    flush(&engine, changes(0..4, Some(1)));
-    assert_eq!(stored_values(dir.path()), 0);
-    engine.set_format(Feature::ValueFiles.format());
-    flush(&engine, changes(2..8, Some(1)));
-    assert_eq!(stored_values(dir.path()), 6);
-    drop(engine);
-    let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
-    assert_eq!(rounds(&*engine.view()), of_round(0..8, 1));
-}
-
-#[test]
 fn copy_of_a_damaged_value_is_recognized_by_the_checksum_of_its_uncompressed_bytes() {
     let with_checksums = Feature::UncompressedChecksums;
     let compressible = Bytes::from(vec![9; 2000]);

@@ -3,9 +3,6 @@
 
 use std::time::SystemTime;
 
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
-
 /// What a record stores.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Kind {
@@ -46,9 +43,9 @@ impl Kind {
             [b"", b""] => Ok(Self::Value),
             [b"", b"counter"] => Ok(Self::Counter),
             [b"", b"set"] => Ok(Self::Element),
-            [time, b""] => match OffsetDateTime::parse(&String::from_utf8_lossy(time), &Rfc3339) {
-                Ok(time) => Ok(Self::Expiring(time.into())),
-                Err(_) => Err(format!(
+            [time, b""] => match crate::parse_rfc3339(&String::from_utf8_lossy(time)) {
+                Some(time) => Ok(Self::Expiring(time)),
+                None => Err(format!(
                     "{time_field} is \"{}\", not a time like 2030-01-31T12:00:00Z",
                     time.escape_ascii()
                 )),

@@ -196,9 +196,10 @@ fn character_encodings_are_decoded() {
     let little = |units: &[u16]| units.iter().flat_map(|u| u.to_le_bytes()).collect::<Vec<u8>>();
     let big: Vec<u8> = units("\u{feff}").iter().flat_map(|u| u.to_be_bytes()).collect();
     let marked = format!("\u{feff}{text}").into_bytes();
-    for bytes in [marked, little(&units("\u{feff}")), little(&units("")), big] {
+    for bytes in [marked, little(&units("\u{feff}")), big] {
         assert_eq!(read(&bytes, CSV), wanted);
     }
+    refused(&little(&units("")), CSV, &["--encoding utf-16le"]);
     let legacy = b"key,value\nM\xfcller,5 \x80\n";
     refused(legacy, CSV, &["line 2", "M\\xfcller", "--encoding windows-1252"]);
     let read_as = |name: &str| {
@@ -282,7 +283,8 @@ fn fuzz_records() {
     for ((format, sample), value) in
         samples.into_iter().zip([Some("value"), None].into_iter().cycle())
     {
-        atoll_fuzz::check_from([sample], |bytes| {
+        // The reader refuses the sample of a whole table, and it accepts an empty line.
+        atoll_fuzz::check_from([sample, "\n"], |bytes| {
             let mut reader = RecordReader::of_stream(
                 Cursor::new(bytes),
                 (format, Charset::Detect),

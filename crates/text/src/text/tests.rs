@@ -45,19 +45,24 @@ fn lines(bytes: &[u8], charset: Charset) -> Vec<Vec<u8>> {
 fn marks_encodings_and_line_ends_give_the_same_text() {
     for end in ["\n", "\r\n", "\r"] {
         let text = "ab\n\nZoë 😀\n".replace('\n', end);
-        for text in [format!("\u{feff}{text}"), text] {
-            let (little, big) = (utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes));
-            for bytes in [text.into_bytes(), little, big] {
-                assert_eq!(read_to_string(Slow(&bytes)).unwrap(), "ab\n\nZoë 😀\n");
-                assert_eq!(lines(&bytes, Charset::Detect), ["ab", "", "Zoë 😀"].map(str::as_bytes));
-            }
+        let marked = format!("\u{feff}{text}");
+        let (little, big) = (utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes));
+        let expected = ["ab", "", "Zoë 😀"].map(str::as_bytes);
+        assert_eq!(lines(&utf16(&text, u16::to_le_bytes), "utf-16le".parse().unwrap()), expected);
+        for bytes in [text.into_bytes(), marked.into_bytes(), little, big] {
+            assert_eq!(read_to_string(Slow(&bytes)).unwrap(), "ab\n\nZoë 😀\n");
+            assert_eq!(lines(&bytes, Charset::Detect), expected);
         }
     }
     assert_eq!(lines(b"\xef\xbb\xbfa\r\n\xff", Charset::Bytes), [&b"\xef\xbb\xbfa\r"[..], b"\xff"]);
     assert_eq!(lines(b"a\rb\n\xff", Charset::Detect), [&b"a\rb"[..], b"\xff"]);
     assert_eq!(lines(b"\x80", "windows-1252".parse().unwrap()), ["€".as_bytes()]);
-    assert_eq!(read_to_string(&b"a\0b\0c\0\n"[..]).unwrap(), "a\0b\0c\0\n");
-    assert_eq!(read_to_string(&b"BZh9"[..]).unwrap(), "BZh9");
+    assert_eq!(lines(b"a\0b\0c\0\n", "utf-8".parse().unwrap()), [b"a\0b\0c\0"]);
+}
+
+/// Reads a source as `import` does.
+fn read_text(source: impl Read + Send) -> io::Result<String> {
+    read_to_string(Text::new(source, Charset::Detect)?)
 }
 
 #[test]
@@ -72,17 +77,16 @@ fn a_line_from_a_pipe_is_returned_at_once() {
 #[test]
 fn compressed_input_is_read_whole_or_fails() {
     for good in COMPRESSED {
-        assert_eq!(read_to_string(Slow(&good.repeat(2))).unwrap(), "a\nb\na\nb\n");
+        assert_eq!(read_text(Slow(&good.repeat(2))).unwrap(), "a\nb\na\nb\n");
         for len in 10.min(good.len() / 2)..good.len() {
-            assert!(read_to_string(&good[..len]).is_err(), "{len} bytes of {good:x?}");
+            assert!(read_text(&good[..len]).is_err(), "{len} bytes of {good:x?}");
         }
     }
     let [gzip, zstd, ..] = COMPRESSED;
-    assert_eq!(read_to_string(gzip.chain(&[0; 20_000][..])).unwrap(), "a\nb\n");
-    assert!(read_to_string(gzip.chain(&b"\0\0more"[..])).is_err());
+    assert!(read_text(gzip.chain(&b"\0\0more"[..])).is_err());
     let with_window = |exponent: u8| [&zstd[..5], &[(exponent - 10) << 3], &zstd[6..]].concat();
-    assert_eq!(read_to_string(&with_window(27)[..]).unwrap(), "a\nb\n");
-    assert!(read_to_string(&with_window(28)[..]).is_err());
+    assert_eq!(read_text(&with_window(27)[..]).unwrap(), "a\nb\n");
+    assert!(read_text(&with_window(28)[..]).is_err());
 }
 
 #[test]
@@ -91,9 +95,11 @@ fn other_input_is_refused_with_the_cause() {
         (&b"a\nM\xfcller"[..], "line 2 is not UTF-8 (byte \\xfc)"),
         (b"\xff\xfea\0\n\0\0\xd8", "line 2 is not valid UTF-16LE"),
         (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
-        (b"PK\x03\x04....", "a zip archive or a workbook"),
+        (b"a\0b\0\n\0", "--encoding utf-16le"),
+        (b"\0a\0b\0\n", "--encoding utf-16be"),
+        (b"PK\x03\x04\x14\0..", "a zip file"),
     ] {
-        let error = read_to_string(Slow(bytes)).unwrap_err().to_string();
+        let error = read_text(Slow(bytes)).unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
     }
     let mut endless = Lines::new(io::repeat(b'x'), Charset::Detect).unwrap();
@@ -109,12 +115,11 @@ fn gzip(content: &[u8]) -> Vec<u8> {
 
 #[test]
 fn archives_and_binary_tables_are_refused_also_when_compressed() {
-    // The oldest kind of header: a name and a checksum, but no signature.
     let mut tar = [0; 1024];
-    tar[0] = b'a';
-    tar[148..156].copy_from_slice(b"000541\0 ");
+    tar[..4].copy_from_slice(b"name");
+    tar[257..262].copy_from_slice(b"ustar");
     for (bytes, cause) in [
-        (&tar[..], "a tar archive: unpack it"),
+        (&tar[..], "a tar file, not text: unpack it"),
         (b"ORC\x11\0\0\n\x06", "an ORC file: save its rows as CSV"),
         (b"ARROW1\0\0\xff\xff\xff\xff", "Feather"),
         (b"\xff\xff\xff\xff\x88\x03\0\0", "Arrow"),
@@ -123,23 +128,31 @@ fn archives_and_binary_tables_are_refused_also_when_compressed() {
         (b"\0\0\0\x04\0\0\0\x06\x04\x0ca\nb\n", "Hadoop's snappy"),
         (b"\0\x03\x55\x2e\0\x01\x4c\x28\xae\xaa", "Hadoop's snappy"),
         (b"\0\0\0\0", "Hadoop's snappy"),
-        (b"SQLite format 3\0\x10\0", "sqlite3 -csv -header"),
+        (b"SQLite format 3\0\x10\0", "a sqlite file"),
         (b"\x80\x05\x95\xee\x04\0", "pickle"),
     ] {
         for bytes in [bytes.to_vec(), gzip(bytes)] {
-            let error = read_to_string(Slow(&bytes)).unwrap_err().to_string();
+            let error = read_text(Slow(&bytes)).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
         }
     }
-    let twice = read_to_string(&gzip(COMPRESSED[0])[..]).unwrap_err().to_string();
+    let twice = read_text(&gzip(COMPRESSED[0])[..]).unwrap_err().to_string();
     assert!(twice.contains("compressed twice"), "{twice}");
 }
 
 #[test]
 fn text_that_begins_like_another_format_is_text() {
+    let mustard = [&[b'x'; 256][..], b"mustard"].concat();
     let hole = [&[0; 600][..], b"after a truncation"].concat();
     let like_zlib = [&b"x^2 + 1"[..], b"x^2;Gr\xf6\xdfe", "x\u{698}".as_bytes()];
-    for text in like_zlib.into_iter().chain([&b"ORCID;M\xfcller"[..], b"SEQ 1", &hole]) {
+    for text in like_zlib.into_iter().chain([
+        &b"ORCID;M\xfcller"[..],
+        b"SEQ 1",
+        b"BZh9",
+        b"%PDF is a format",
+        &hole,
+        &mustard,
+    ]) {
         assert_eq!(lines(text, Charset::Detect), [text]);
     }
 }

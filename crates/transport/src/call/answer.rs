@@ -295,7 +295,7 @@ fn decode_status(wire: pb::StatusResponse) -> Result<ReplicaStatus, Failure> {
 
 /// Maps the name of a replica's or follower's state to a static string.
 fn known_state(name: &str) -> &'static str {
-    // `left` is the first release's name for `removed`. The others are states of followers.
-    let found = ["left", "probe", "replicate", "snapshot"].into_iter().find(|it| *it == name);
+    // These are states of followers.
+    let found = ["probe", "replicate", "snapshot"].into_iter().find(|it| *it == name);
     found.unwrap_or_else(|| ReportedState::from_name(name).name())
 }

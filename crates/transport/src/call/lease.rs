@@ -110,11 +110,10 @@ pub(super) fn encode_show(id: LeaseId, keys: Include) -> CallBody {
     CallBody::LeaseShow(pb::LeaseShowRequest { lease: id.0, keys, ..Default::default() })
 }
 
-/// `keys` is for older builds, which skip `outside`.
 pub(super) fn encode_outside(LeaseId(lease): LeaseId, ranges: Vec<KeyRange>) -> CallBody {
     let range = |KeyRange { start, end }| Range { start, end: end.unwrap_or_default() };
     let outside = Some(Outside { ranges: ranges.into_iter().map(range).collect() });
-    CallBody::LeaseShow(pb::LeaseShowRequest { lease, keys: true, outside, ..Default::default() })
+    CallBody::LeaseShow(pb::LeaseShowRequest { lease, outside, ..Default::default() })
 }
 
 pub(super) fn encode_list(after: Option<LeaseId>, limit: usize) -> CallBody {
@@ -179,7 +178,6 @@ pub fn encode_lease_status(status: LeaseStatus) -> pb::LeaseShowResponse {
     pb::LeaseShowResponse {
         lease: status.id.0,
         ttl_ms: millis(status.ttl),
-        left_ms: millis(status.left),
         remaining_ms: millis(status.left),
         attached: status.attached,
         keys: status.keys,
@@ -192,8 +190,7 @@ pub(super) fn decode_lease_status(wire: pb::LeaseShowResponse) -> ResponseBody {
     let status = LeaseStatus {
         id: LeaseId(wire.lease),
         ttl: Duration::from_millis(wire.ttl_ms),
-        // A node of the first release fills the old field only.
-        left: Duration::from_millis(wire.remaining_ms.max(wire.left_ms)),
+        left: Duration::from_millis(wire.remaining_ms),
         attached: wire.attached,
         keys: wire.keys,
     };

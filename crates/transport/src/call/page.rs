@@ -122,8 +122,6 @@ pub(super) fn decode_page_bytes(
             _ => {}
         }
     }
-    // Older builds omit this field; fall back to the revision that was read.
-    let newest = newest.max(page.revision);
     Ok((page, newest, staleness))
 }
 

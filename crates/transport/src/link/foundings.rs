@@ -36,8 +36,8 @@ impl Foundings {
         if theirs == own || recorded == Some(&theirs) || hello.recipient_founding == Some(own.0) {
             return self.refusal_of_folder(hello);
         }
-        // A new folder may have stored the id since it sent this hello.
-        let is_older = theirs == Founding::NONE && recorded == Some(&Founding::PENDING);
+        // A new folder may yet store the id. An old one can't, unless the catalog expects it.
+        let is_older = theirs == Founding::NONE && recorded.is_some();
         let is_sure = own.is_id() && (theirs.is_id() || is_older);
         let start = if is_sure { FOREIGN } else { "peer link refused" };
         Some(format!("{start}: node {} has {theirs}, node {} has {own}", hello.from, hello.to))

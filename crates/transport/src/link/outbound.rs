@@ -160,7 +160,7 @@ impl Links {
             alive: Arc::new(Liveness::new(sink)),
             peers: RwLock::default(),
             partners: watch::Sender::default(),
-            format: watch::Sender::new(ClusterFormat::FIRST),
+            format: watch::Sender::new(ClusterFormat::OLDEST),
             foundings: watch::Sender::default(),
             generations: Arc::default(),
             subjects: OnceLock::new(),
@@ -189,19 +189,14 @@ impl Links {
         *self.format.borrow()
     }
 
-    /// Waits until the cluster format sent in hellos is at least `format`.
-    pub async fn await_format(&self, format: ClusterFormat) {
-        let _ = self.format.subscribe().wait_for(|known| *known >= format).await;
-    }
-
-    /// Sets the cluster format sent in hellos, initially 1. Links reconnect when it changes, so
+    /// Sets the cluster format sent in hellos. Links reconnect when it changes, so
     /// that builds that don't support it refuse them.
     pub fn set_format(&self, format: ClusterFormat) {
         self.format.send_if_modified(|known| std::mem::replace(known, format) != format);
     }
 
     /// Names the peers whose failure must be noticed within [`LinkSettings::silence_max`],
-    /// initially all. From cluster format 3 on, the others send few keepalives.
+    /// initially all. The others send few keepalives.
     pub fn set_partners(&self, nodes: BTreeSet<NodeId>) {
         let partners = Partners(Some(nodes));
         self.partners.send_if_modified(|known| std::mem::replace(known, partners) != *known);
@@ -396,6 +391,7 @@ impl Owner {
             }
             let began = tokio::time::Instant::now();
             let address = self.addresses.borrow_and_update()[self.failures % 2].clone();
+            let founding = self.foundings.borrow().own;
             let Some(error) = self.connection(&address).await else { return };
             if matches!(error, LinkError::Unused) {
                 continue;
@@ -407,7 +403,10 @@ impl Owner {
             if matches!(self.traffic, Traffic::Consensus(_)) {
                 self.alive.outbound(self.to, false);
                 self.foundings.send_if_modified(|known| match &error {
-                    LinkError::Refused(why) if why.starts_with(FOREIGN) => {
+                    // The refusal is outdated if this node has stored an id since its hello.
+                    LinkError::Refused(why)
+                        if why.starts_with(FOREIGN) && known.own == founding =>
+                    {
                         known.foreign.insert(self.to)
                     }
                     _ => known.foreign.remove(&self.to),

@@ -47,7 +47,7 @@ impl Partners {
 pub(super) enum KeepaliveRate {
     /// Several in each `silence_max`.
     Fast = 0,
-    /// One in each `keepalive_interval`. Since cluster format 3.
+    /// One in each `keepalive_interval`.
     Slow = 1,
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Feature, NodeId};
+use atoll_base::{ClusterFormat, NodeId};
 use atoll_cluster::auth::Secret;
 use atoll_cluster::subjects::ConnectionNumber;
 use atoll_replica::{PeerBody, PeerMessage};
@@ -393,11 +393,13 @@ impl Receiver {
     fn check(&self, hello: Hello) -> Result<(), Ended> {
         let us = self.links.identity();
         let (format, newest) = (ClusterFormat(hello.format.into()), ClusterFormat::NEWEST);
-        if format < ClusterFormat::FIRST || format > newest {
+        if format < ClusterFormat::OLDEST || format > newest {
             return Err(Ended::Refused(format!(
                 "peer link refused: node {} uses cluster format {format}, the build of node {} \
-                 supports up to {newest}",
-                hello.from, us.node
+                 supports {} to {newest}",
+                hello.from,
+                us.node,
+                ClusterFormat::OLDEST
             )));
         }
         if hello.cluster != us.cluster {
@@ -432,12 +434,9 @@ pub fn sender_of_link(greeting: &[u8]) -> Option<NodeId> {
     Some(NodeId(frames.next().ok()??.hello?.from))
 }
 
-/// The keepalives that this node needs on a link. Older builds know only fast ones.
+/// The keepalives that this node needs on a link.
 fn rate_of(hello: &Hello, partners: &Partners) -> KeepaliveRate {
-    match ClusterFormat(hello.format.into()).has(Feature::SlowKeepalives) {
-        true => partners.rate_from(NodeId(hello.from)),
-        false => KeepaliveRate::Fast,
-    }
+    partners.rate_from(NodeId(hello.from))
 }
 
 /// Waits until the link needs another rate than `rate`. Cancel safe: yes.

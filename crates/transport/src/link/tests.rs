@@ -1,6 +1,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use atoll_base::ClusterFormat;
 use atoll_base::{Entry, EntryKind, Epoch, LogIndex, NodeId, ShardId, Term};
 use atoll_cluster::subjects::ConnectionNumber;
 use atoll_raft::{Body, Message};
@@ -245,6 +246,8 @@ fn fast_keepalives(keepalive_timeout: Duration) -> LinkSettings {
     LinkSettings { wire, ..LinkSettings::default() }
 }
 
+const OLDEST: u32 = ClusterFormat::OLDEST.0 as u32;
+
 fn hello(format: u32, to: u64) -> Bytes {
     let hello = Hello { cluster: 5, from: 2, to, format, ..Hello::default() };
     queue::framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() })
@@ -263,15 +266,17 @@ async fn refused_peer_gets_the_reason() {
     };
     let empty = queue::framed(&PeerFrame::default());
     let no_hello = "the first frame of a peer has no hello";
+    let too_old = format!("peer link refused: node 2 uses cluster format {}", OLDEST - 1);
     let too_new = format!(
-        "peer link refused: node 2 uses cluster format 99, the build of node 1 supports up to {}",
-        atoll_base::ClusterFormat::NEWEST
+        "peer link refused: node 2 uses cluster format 99, the build of node 1 supports {} to {}",
+        ClusterFormat::OLDEST,
+        ClusterFormat::NEWEST
     );
     let cases = [
-        (hello(0, 1), "peer link refused: node 2 uses cluster format 0"),
+        (hello(OLDEST - 1, 1), &too_old[..]),
         (hello(99, 1), &too_new),
-        (hello(1, 3), "peer link refused: node 2 looked for node 3 at the address of node 1"),
-        (hello(2, 1), "peer link refused: node 2 is not a member that node 1 knows"),
+        (hello(OLDEST, 3), "peer link refused: node 2 looked for node 3 at the address of node 1"),
+        (hello(OLDEST, 1), "peer link refused: node 2 is not a member that node 1 knows"),
         (empty, no_hello),
         (Bytes::from_static(&[0, 0, 0, 2, 0xff, 0xff]), "peer link broken: "),
         (Bytes::from_static(&[0xff; 8]), "peer link broken: frame size too big"),
@@ -294,7 +299,7 @@ async fn receiver_sends_keepalives_mid_frame() {
     node.links.connect(Peer { node: NodeId(2), address: "127.0.0.1:1".to_owned() });
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     stream.write_all(crate::accept::LINK).await.unwrap();
-    stream.write_all(&hello(2, 1)).await.unwrap();
+    stream.write_all(&hello(OLDEST, 1)).await.unwrap();
     stream.write_all(&(10_u32 << 20).to_be_bytes()).await.unwrap();
     let mut keepalives = [7; 3];
     let mut received = 0;
@@ -311,7 +316,7 @@ async fn frame_that_keeps_arriving_is_reported() {
     let mut node = node_with(5, 1, Duration::from_millis(80)).await;
     let peer = node_with(5, 2, Duration::from_secs(60)).await;
     node.knows(&peer);
-    let mut stream = connect_as_peer(&node, 1).await;
+    let mut stream = connect_as_peer(&node).await;
     stream.write_all(&(60_u32 << 20).to_be_bytes()).await.unwrap();
     let mut reports = 0;
     let began = std::time::Instant::now();
@@ -379,17 +384,18 @@ async fn replaced_connection_for_subjects_is_closed() {
     let peer = TcpListener::bind("127.0.0.1:0").await.unwrap();
     node.links.connect(Peer { node: NodeId(2), address: peer.local_addr().unwrap().to_string() });
     node.links.carry_subjects(Arc::new(Replaced));
-    let hello = Hello { cluster: 5, from: 2, to: 1, format: 1, subjects: 7, ..Hello::default() };
+    let hello =
+        Hello { cluster: 5, from: 2, to: 1, format: OLDEST, subjects: 7, ..Hello::default() };
     let hello = queue::framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() });
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     stream.write_all(&[crate::accept::LINK, &hello].concat()).await.unwrap();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "it sends no keepalive and no refusal");
 }
 
-/// Connects to node 1 as node 2, in a cluster of this format.
-async fn connect_as_peer(node: &Node, format: u32) -> TcpStream {
+/// Connects to node 1 as node 2.
+async fn connect_as_peer(node: &Node) -> TcpStream {
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
-    stream.write_all(&[crate::accept::LINK, &hello(format, 1)].concat()).await.unwrap();
+    stream.write_all(&[crate::accept::LINK, &hello(OLDEST, 1)].concat()).await.unwrap();
     stream
 }
 
@@ -398,8 +404,7 @@ async fn receiver_asks_only_partners_and_older_builds_for_fast_keepalives() {
     let node = node(5, 1).await;
     node.links.connect(Peer { node: NodeId(2), address: "127.0.0.1:1".to_owned() });
     node.links.set_partners([NodeId(3)].into());
-    assert_eq!(connect_as_peer(&node, 2).await.read_u8().await.unwrap(), 0);
-    let mut stream = connect_as_peer(&node, 3).await;
+    let mut stream = connect_as_peer(&node).await;
     assert_eq!(stream.read_u8().await.unwrap(), 1);
     for (partner, byte) in [(2, 0), (3, 1)] {
         node.links.set_partners([NodeId(partner)].into());
@@ -418,7 +423,6 @@ async fn new_partner_is_watched_at_once_and_sends_fast_keepalives() {
         let mut listens = node_set(5, 1, settings(short)).await;
         let peer = node_set(5, 2, settings(silence_max)).await;
         for (node, other) in [(&listens, &peer), (&peer, &listens)] {
-            node.links.set_format(atoll_base::Feature::SlowKeepalives.format());
             node.links.set_partners([].into());
             node.knows(other);
         }

@@ -3,10 +3,11 @@
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use jiff::civil::{DateTime, date};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError};
-use time::OffsetDateTime;
-use yasna::{ASN1Result, BERReader, Tag};
+use yasna::tags::TAG_UTCTIME;
+use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, Tag};
 
 /// The attribute `commonName` (RFC 5280, A.1).
 const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
@@ -56,11 +57,18 @@ impl Certificate {
     }
 }
 
+/// Reads a time in either form of RFC 5280, 4.1.2.5. One before 1970 counts as that year's start.
 fn read_time(r: BERReader<'_, '_>) -> ASN1Result<SystemTime> {
-    Ok(match r.lookahead_tag()? {
-        yasna::tags::TAG_UTCTIME => (*r.read_utctime()?.datetime()).into(),
-        _ => (*r.read_generalized_time()?.datetime()).into(),
-    })
+    let time = r.read_tagged_der()?;
+    let century: &[u8] = match (time.tag(), time.value()) {
+        (TAG_UTCTIME, [b'5'..=b'9', ..]) => b"19",
+        (TAG_UTCTIME, _) => b"20",
+        _ => b"",
+    };
+    let time = DateTime::strptime("%Y%m%d%H%M%SZ", [century, time.value()].concat())
+        .map_err(|_| ASN1Error::new(ASN1ErrorKind::Invalid))?;
+    let since = time.duration_since(date(1970, 1, 1).into());
+    Ok(SystemTime::UNIX_EPOCH + Duration::try_from(since).unwrap_or_default())
 }
 
 /// Returns the last common name, as etcd does; empty if there is none.
@@ -81,10 +89,8 @@ fn read_common_name(r: BERReader<'_, '_>) -> ASN1Result<String> {
 }
 
 fn validity(bound: &str, at: SystemTime) -> String {
-    let show = |at| {
-        let at = OffsetDateTime::from(at);
-        format!("{} {:02}:{:02}:{:02} UTC", at.date(), at.hour(), at.minute(), at.second())
-    };
+    let show =
+        |at| jiff::Timestamp::try_from(at).unwrap_or(jiff::Timestamp::MAX).strftime("%F %T UTC");
     format!("valid {bound} {}, clock is {}", show(at), show(SystemTime::now()))
 }
 
@@ -143,6 +149,19 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_forms_of_a_time_are_read() {
+        let seconds = |der: &[u8]| {
+            let time = yasna::parse_der(der, read_time).ok()?;
+            time.duration_since(SystemTime::UNIX_EPOCH).ok().map(|it| it.as_secs())
+        };
+        assert_eq!(seconds(b"\x17\x0d991231235959Z"), Some(946_684_799));
+        assert_eq!(seconds(b"\x17\x0d491231235959Z"), Some(2_524_607_999));
+        assert_eq!(seconds(b"\x17\x0d500101000000Z"), Some(0));
+        assert_eq!(seconds(b"\x18\x0f99991231235959Z"), Some(253_402_300_799));
+        assert_eq!(seconds(b"\x17\x0d991331235959Z"), None);
+    }
 
     #[test]
     fn fuzz_certificate() {

@@ -15,7 +15,6 @@ use atoll_backup_files::folder::Folder;
 use atoll_backup_files::local;
 use atoll_backup_files::manifest::Manifest;
 use atoll_backup_files::names::COPIES;
-use atoll_base::Feature;
 use atoll_client::backup::{Recipient, offline};
 use atoll_client::{
     Bytes, Descriptor, KeyEnd, KeyspaceId, KeyspaceInfo, KeyspaceRecord, Protocol, RangeQuery,
@@ -108,9 +107,7 @@ fn write(
         missing.push(format!("users and the names of keyspaces: {cause}"));
         Catalog::new()
     });
-    let compressed = folder.clone().compressed();
-    let folder =
-        if catalog.format().has(Feature::CompressedBackups) { &compressed } else { folder };
+    let folder = &folder.clone().compressed();
     let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
     offline::save_users(folder, catalog.auth(), manifest)?;
     let all = keyspaces(&catalog, &cluster);

@@ -65,7 +65,6 @@ impl Balancer {
         // The watched catalog may lag, which compare-and-set detects. A read would wake its group.
         let map = self.client.inner().map.load_full();
         let is_due = Instant::now() >= self.measure_at;
-        // Before format 3 this fails without a request.
         let usage = async { if is_due { Some(self.client.usage().await) } else { None } };
         let (reports, usage) = tokio::join!(self.client.reports(), usage);
         if let Some(usage) = usage {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Failure, Feature, NodeId};
+use atoll_base::{Code, Failure, NodeId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::report::{NodeReport, Reports};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
@@ -21,7 +21,7 @@ impl Client {
     /// The bytes and the load of the nodes that respond within two seconds, and of their shards.
     ///
     /// # Errors
-    /// `PreconditionFailed` before cluster format 3; the failure of a node if none responds.
+    /// The failure of a node if none responds.
     ///
     /// # Examples
     /// ```no_run
@@ -60,7 +60,6 @@ impl Client {
     ) -> Result<(ClusterUsage, Vec<Traffic>), Failure> {
         self.ready().await?;
         let map = self.inner().map.load_full();
-        map.catalog.format().require_feature(Feature::UsageMeasurements)?;
         let lanes = self.lane_usage(request).await?;
         let mut sums = BTreeMap::<(u64, u64), u64>::new();
         for it in lanes.iter().flat_map(|lane| lane.traffic.iter().flatten()) {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::{TxnOp, TxnStep};
-use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_client_connection::ids::random;
 use atoll_client_connection::link::BoxFuture;
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
@@ -94,7 +94,7 @@ impl ClusterCheck {
     /// Runs the check. That of a whole cluster is recorded for `atoll doctor`. Cancel safe: yes.
     ///
     /// # Errors
-    /// `PreconditionFailed` before cluster format 3, `PermissionDenied`, `InvalidArgument`, and when
+    /// `PermissionDenied`, `InvalidArgument`, and when
     /// the catalog can't be read. Damage and nodes that are down are findings, not errors.
     pub async fn run(self) -> Result<CheckReport, Failure> {
         self.run_boxed().await
@@ -111,7 +111,6 @@ impl ClusterCheck {
                 return invalid("a trusted node has no effect without repairs".to_owned());
             }
             let catalog = self.client.newest_catalog().await?;
-            catalog.format().require_feature(Feature::Checks)?;
             if let Some(id) = self.shard {
                 let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
                 let shard = catalog.live_shard(id).ok_or_else(missing)?;
@@ -125,9 +124,7 @@ impl ClusterCheck {
                 for keyspace in catalog.keyspaces() {
                     self.check_range(keyspace.id, atoll_api::KeyRange::ALL).await?;
                 }
-                if catalog.format().has(Feature::DamagedValues) {
-                    self.check_lost_values().await?;
-                }
+                self.check_lost_values().await?;
             }
             self.record().await;
             Ok(self.report)

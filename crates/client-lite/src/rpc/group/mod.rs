@@ -21,7 +21,7 @@ mod leaderless;
 use std::sync::Arc;
 
 use atoll_api::{Command, Expiry, Guard, Op, PartKey, Replaces, Reply, Space, Target, Write};
-use atoll_base::{Code, Failure, Feature, Happened, Retry, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId};
 use atoll_client_connection::ids::CommandIdGuard;
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::CallSpec;
@@ -206,9 +206,6 @@ async fn send_strict(
     deadline: Instant,
 ) -> Option<Vec<Result<Reply, Failure>>> {
     let inner = first.handle.inner();
-    let format = inner.map.load().catalog.format();
-    // Format 1 can't be asked for a recorded reply.
-    format.require_feature(Feature::CrossShardTransactions).ok()?;
     let _permits = inner.key_order.grouped_writes.try_acquire_many(writes.len() as u32).ok()?;
     let ids = take_ids(route, writes.len())?;
     let key = &PartKey { keyspace: route.keyspace, key: first.key.clone() };
@@ -296,7 +293,7 @@ async fn final_result(
     match inner.run(&mut repeat, Where::Part(key), deadline, |_| body.clone()).await {
         Ok((_, ResponseBody::Command(reply))) => Ok(reply),
         Err(refusal) if refusal.code != Code::Conflict => Err(refusal.with_happened(Happened::No)),
-        _ => Err(Failure { retry: Retry::Now, ..lost }.with_happened(Happened::No)),
+        _ => Err(lost.with_retry(Retry::Now).with_happened(Happened::No)),
     }
 }
 
@@ -338,8 +335,7 @@ fn failure_of_earlier_read(of_write: &Failure) -> Failure {
     }
     // The write must not be repeated, but the read may be.
     let text = "the response to the next write of the key was lost, so the read has no revision";
-    Failure { retry: Retry::Now, ..Failure::new(Code::Unreachable, text) }
-        .with_happened(Happened::No)
+    Failure::new(Code::Unreachable, text).with_retry(Retry::Now).with_happened(Happened::No)
 }
 
 /// Whether a call that is alone would go on after this refusal.

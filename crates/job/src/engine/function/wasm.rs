@@ -1,4 +1,4 @@
-//! Map and reduce functions in WebAssembly. `docs/jobs.md` describes the interface.
+//! Map and reduce functions in WebAssembly. `docs/mapreduce.md` describes the interface.
 
 #[cfg_attr(not(feature = "wasm"), path = "wasm/disabled.rs")]
 mod runtime;

@@ -15,9 +15,6 @@ use crate::engine::options::InputOptions;
 /// The longest line that a job accepts.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes that are read to recognize a file.
-const HEAD_BYTES: u64 = 4 << 10;
-
 /// The text of an input file.
 pub(crate) enum Content {
     /// The bytes of the file from this offset on, which is after a byte order mark.
@@ -100,19 +97,6 @@ impl Content {
     /// Whether the file can't be cut into ranges. The task that reads it reports errors.
     pub(crate) fn is_whole(folder: &Path, input: &InputFile, options: &InputOptions) -> bool {
         matches!(Self::open(folder, input, options), Ok(Self::Converted(_) | Self::Records(_)))
-    }
-
-    /// Whether the file is decompressed with zlib. The name decides for a file that only the nodes
-    /// can read, and for an object, since a request for each would take too long.
-    pub(crate) fn is_zlib(folder: &Path, input: &InputFile, options: &InputOptions) -> bool {
-        let has_suffix = input.name.ends_with(".deflate");
-        if options.is_raw() || input.is_object() {
-            return !options.is_raw() && has_suffix;
-        }
-        let mut head = Vec::new();
-        let file = File::open(input.path(folder));
-        let read = file.and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
-        read.map_or(has_suffix, |_| atoll_text::is_zlib(&head))
     }
 
     /// All lines that start within the first `len` bytes of the file.

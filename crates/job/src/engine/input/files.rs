@@ -45,7 +45,7 @@ impl InputFile {
         known.iter().any(|known| known.eq_ignore_ascii_case(extension))
     }
 
-    /// True if it is decompressed whatever the options of the job and the build of the node.
+    /// True if it is decompressed whatever the options of the job .
     pub(crate) fn is_always_decompressed(&self) -> bool {
         self.name.ends_with(".gz") || self.name.ends_with(".zst")
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{BatchWriter, KeyRange};
-use atoll_base::{Code, Failure, Feature, ShardId, injected_bug};
+use atoll_base::{Code, Failure, ShardId, injected_bug};
 use atoll_cluster::Protocol;
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
 use atoll_state_machine::{StateMachine, VersionStore};
@@ -27,7 +27,6 @@ impl Lane {
         shard: ShardId,
         request: ScrubRequest,
     ) -> Result<ScrubResponse, Failure> {
-        self.turn.format.require_feature(Feature::Checks)?;
         let is_leaderless = self.leaderless.is_here(shard);
         match request {
             ScrubRequest::Begin(id) => {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Feature, LogIndex, NodeId, Term, Time, checksum, injected_bug};
+use atoll_base::{LogIndex, NodeId, Term, Time, checksum, injected_bug};
 use atoll_raft::{Body, Input, Message, Progress, SendState};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::SnapshotReader;
@@ -63,9 +63,7 @@ impl Replica {
 
     /// This replica has become the leader, or no longer is.
     pub(crate) fn hand_over_outgoing(&mut self, turn: &TurnContext) {
-        // Otherwise the next leader would not keep its log for the snapshot.
-        let goes_on =
-            turn.format.has(Feature::SharedLogHolds) && !injected_bug!(SnapshotEndsWithLeadership);
+        let goes_on = !injected_bug!(SnapshotEndsWithLeadership);
         self.outgoing.retain(|_, it| goes_on && it.has_begun());
         for sender in self.outgoing.values_mut() {
             atoll_base::cov_mark!("a snapshot went on under another leader");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_base::{Feature, Incarnation, KeyspaceId, NodeId, ReplicaId};
+use atoll_base::{Incarnation, KeyspaceId, NodeId, ReplicaId};
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::VersionStore;
@@ -122,18 +122,6 @@ fn offline_replay_completes_the_delete_with_or_without_the_log() {
         let Stored { state, engine } = &offline.leaderless[&SHARD];
         assert!(state.get(&**engine, b"k999").unwrap().versions().is_empty());
     }
-}
-
-#[test]
-fn earlier_format_gets_no_record() {
-    let (mut cluster, [node, ..]) = filled();
-    cluster.format_max = Feature::UnfinishedUpdates.format_before();
-    cluster.crash(node);
-    cluster.start(node);
-    cluster.run(5 * SECOND);
-    begin_delete(&mut cluster, node);
-    crash_after_steps(&mut cluster, node, 999);
-    assert!(!has_record(&cluster, node));
 }
 
 #[test]

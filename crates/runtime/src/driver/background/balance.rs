@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use atoll_api::Op;
-use atoll_base::{Code, Feature};
+use atoll_base::Code;
 use atoll_client::{Balancer, Client};
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::balance::update_node;
@@ -16,7 +16,6 @@ use atoll_node::Input;
 
 use crate::backoff;
 use crate::config::NodeConfig;
-use crate::driver::catalog::Readiness;
 use crate::driver::node_context::NodeContext;
 
 /// The pause between two checks of the disk.
@@ -35,12 +34,11 @@ pub async fn balance(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) 
 }
 
 async fn run_while_leading(config: &NodeConfig, ctx: &NodeContext, client: &Client) {
-    let is_planner = |r: &Readiness| r.leads_system && r.format.has(Feature::Balancing);
     let mut readiness = ctx.catalog.readiness();
-    while readiness.wait_for(is_planner).await.is_ok() {
+    while readiness.wait_for(|r| r.leads_system).await.is_ok() {
         tokio::select! {
             () = Balancer::new(client.clone(), &config.etcd_keyspace).run() => {}
-            _ = async { readiness.wait_for(|r| !is_planner(r)).await.is_ok() } => {}
+            _ = async { readiness.wait_for(|r| !r.leads_system).await.is_ok() } => {}
         }
     }
 }

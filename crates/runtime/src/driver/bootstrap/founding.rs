@@ -140,16 +140,17 @@ pub(crate) fn draw() -> Founding {
     Founding::from_random(RandomState::new().hash_one(std::time::SystemTime::now()))
 }
 
-/// Gives an upgraded cluster its id, if this node leads shard 1 before the cluster has one.
-pub(crate) async fn add_after_upgrade(ctx: &Arc<NodeContext>) {
+/// Gives the catalog of an earlier release this build's oldest format and a founding id, if this
+/// node leads shard 1 before it has both.
+pub(crate) async fn upgrade_catalog(ctx: &Arc<NodeContext>) {
     let mut readiness = ctx.catalog.readiness();
-    while !ctx.founding().is_id() {
+    loop {
         let leads = readiness.borrow_and_update().leads_system;
-        if leads && let Some(txn) = ctx.catalog.with(|c| plan::add_founding(c, draw())) {
+        if leads && let Some(txn) = ctx.catalog.with(|c| plan::upgrade_data(c, draw())) {
             let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
             let response = LocalCaller::new(ctx.clone()).call(ShardId::SYSTEM, body, ATTEMPT).await;
             if let Err(failure) = response.body {
-                tracing::info!(%failure, "can't write the founding id, will retry");
+                tracing::info!(%failure, "can't upgrade the catalog, will retry");
             }
             tokio::time::sleep(ATTEMPT).await;
         } else if readiness.changed().await.is_err() {
@@ -164,8 +165,8 @@ pub(crate) async fn stop_if_id_is_taken(ctx: &NodeContext) {
         return;
     }
     ctx.fatal_error.send_replace(Some(format!(
-        "data folder {} no longer belongs to node {}: another folder has joined the cluster with \
-         that id. Start the node with that folder, or join with a new folder and an id that was \
+        "data folder {} no longer belongs to node {}: another data folder has joined the cluster \
+         with that id. Start the node with that folder, or join with a new folder and an id that was \
          never used (atoll serve --node-id NEW --join HOST:PORT)",
         ctx.data_folder.display(),
         ctx.node

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Code, Failure, Feature, NodeId, Retry, Revision};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, Revision};
 use atoll_client::Client;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::Founding;
@@ -50,10 +50,6 @@ pub(crate) async fn cluster_to_join(
     loop {
         let catalog = await_catalog(&client, end).await.map_err(unreachable)?;
         let (cluster, founding) = check_catalog(config, &catalog)?;
-        // In the node's record, the revision follows the founding id.
-        if !catalog.format().has(Feature::JoinRevisions) || !founding.is_id() {
-            return Ok((cluster, founding, Revision::ZERO));
-        }
         match client.begin_join(config.node_id).await {
             Ok(join_revision) => return Ok((cluster, founding, join_revision)),
             // The next catalog names the node that has taken the id.

@@ -3,14 +3,13 @@
 
 use std::sync::Arc;
 
-use atoll_base::{ClusterFormat, Feature};
+use atoll_base::ClusterFormat;
 use atoll_cluster::catalog::Founding;
 use atoll_node::Input;
 use atoll_storage::EngineError;
 
 use super::identity::DataFolder;
 use crate::driver::node_context::NodeContext;
-use crate::driver::subjects::SubjectLinks;
 
 impl NodeContext {
     /// The format that this node writes.
@@ -23,22 +22,9 @@ impl NodeContext {
         self.format().max(self.catalog.readiness().borrow().format)
     }
 
-    /// Whether the cluster has at least `format`. If so, waits until this node has switched to it.
-    pub async fn reaches_format(&self, format: ClusterFormat) -> bool {
-        if self.cluster_format() < format {
-            return false;
-        }
-        self.links.await_format(format).await;
-        true
-    }
-
     /// Switches to `format`, which the data folder must already record.
     pub(crate) fn set_format(&self, format: ClusterFormat) {
         self.links.set_format(format);
-        if format.has(Feature::SubjectLinks) {
-            // Older builds would misinterpret these connections.
-            self.links.carry_subjects(Arc::new(SubjectLinks(self.subjects.clone())));
-        }
         self.engine.set_format(format);
         self.lanes.broadcast(|| Input::Format(format));
     }

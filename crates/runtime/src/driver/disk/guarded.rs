@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Feature, KeyspaceId, work};
+use atoll_base::{ClusterFormat, KeyspaceId, work};
 use atoll_node::records::{RecordsCopy, is_essential};
 use atoll_storage::engine::{DamagedValue, FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
@@ -128,8 +128,7 @@ impl GuardedEngine {
             failed_reads: Mutex::default(),
         });
         unless_missing(std::fs::remove_file(folder.join(SUSPECT))).map_err(failed)?;
-        // Without the feature, a build that does not update the file may have run meanwhile.
-        if options.format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
+        if copy_of(&inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
         // The last run may have ended after it persisted the engine and before it wrote the file.

@@ -9,10 +9,12 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use atoll_base::{ClusterFormat, NodeId, Revision};
+use atoll_base::{ClusterFormat, Feature, NodeId, Revision};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::catalog::region::Region;
 use atoll_storage::{Disk, RealDisk};
+
+use super::records_file::RecordsFile;
 
 /// The contents of `IDENTITY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,6 +27,19 @@ pub(crate) struct Identity {
     pub(crate) join_revision: Revision,
     /// The newest format that the folder may contain.
     pub(crate) format: ClusterFormat,
+}
+
+impl Identity {
+    /// Whether the node has yet to read a catalog, so that its log may still be empty. A joined
+    /// folder begins with the first format, whose real data has no founding id.
+    pub(crate) fn is_new(self) -> bool {
+        self.founding == Founding::PENDING
+            || self.format == ClusterFormat::FIRST && self.founding.is_id()
+    }
+
+    fn needs_upgrade(self) -> bool {
+        !self.is_new() && self.format < ClusterFormat::OLDEST
+    }
 }
 
 /// How the node entered its cluster. A joined node never bootstraps, whatever its later settings.
@@ -73,6 +88,14 @@ pub enum FolderError {
         newest = ClusterFormat::NEWEST
     )]
     OtherFormat { path: PathBuf, found: ClusterFormat },
+    #[error(
+        "data folder {path} has format {found}, and this build links only to nodes of format \
+         {oldest} or later. Either upgrade the running cluster to 0.5.0 first, and run atoll \
+         cluster upgrade. Or stop all nodes, and start each with --upgrade-data; earlier versions \
+         can then no longer open its folder",
+        oldest = ClusterFormat::OLDEST
+    )]
+    OldFormat { path: PathBuf, found: ClusterFormat },
     #[error(
         "data folder {path} has an IDENTITY file that can't be read: {why}; restore the file, or \
         remove this node from the cluster and join with a new folder under a new id"
@@ -173,6 +196,35 @@ impl DataFolder {
         }
         let written = replace_file(&self.path, "REGION", new.as_bytes());
         written.map_err(|source| self.failed("writing REGION", source))
+    }
+
+    /// Refuses a folder that needs [`Self::upgrade`], unless the user has allowed that.
+    pub(crate) fn check_format(
+        &self,
+        identity: Identity,
+        may_upgrade: bool,
+    ) -> Result<(), FolderError> {
+        match identity.needs_upgrade() && !may_upgrade {
+            true => Err(FolderError::OldFormat { path: self.path.clone(), found: identity.format }),
+            false => Ok(()),
+        }
+    }
+
+    /// Records the oldest format in which this build runs, before it opens data of an earlier one.
+    /// That data stays as it is, and the format is a single write, so a crash loses nothing.
+    pub(crate) fn upgrade(&self, old: Identity) -> Result<Identity, FolderError> {
+        if !old.needs_upgrade() {
+            return Ok(old);
+        }
+        if !old.format.has(Feature::RecordsFile) {
+            // A build that does not update the file may have run since it was written.
+            let removed = RecordsFile::new(&self.path).remove();
+            removed.map_err(|source| self.failed("removing REPLICAS", source))?;
+        }
+        let new = Identity { format: ClusterFormat::OLDEST, ..old };
+        self.write(new)?;
+        tracing::info!("the data folder was upgraded from format {} to {}", old.format, new.format);
+        Ok(new)
     }
 
     /// Raises the recorded format to at least `format`, and records the founding id.

@@ -40,6 +40,12 @@ impl RecordsFile {
         }
     }
 
+    /// Deletes the file, durably.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        super::damaged_engine::unless_missing(std::fs::remove_file(self.folder.join(FILE)))?;
+        std::fs::File::open(&self.folder)?.sync_all()
+    }
+
     /// Call it after the write that changed the records.
     pub(crate) fn outdate(&self) {
         self.is_outdated.store(true, SeqCst);

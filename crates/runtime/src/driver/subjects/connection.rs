@@ -173,9 +173,8 @@ impl SubjectConnection {
                     Instant::now(),
                 )
             });
-            let format = self.subjects.feeds.format();
             let checked = check(SubjectUse::Store(message.subject, &feed.name));
-            match checked.and_then(|()| feed.push(message, record, format, &check_purge)) {
+            match checked.and_then(|()| feed.push(message, record, &check_purge)) {
                 Ok(true) => self.outgoing.full_feed = Some(feed.clone()),
                 Ok(false) => {}
                 Err(failure) => self.report_stored(feed, message.reply, Err((&failure).into())),

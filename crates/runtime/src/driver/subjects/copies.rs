@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use atoll_base::{ClusterFormat, Feature};
 use atoll_cluster::subjects::{Interest, Message, Pattern};
 use atoll_transport::outbox::{Fill, Outbox};
 use atoll_wire::subjects::{MessageParts, write_message};
@@ -26,16 +25,9 @@ pub struct Copies {
 
 impl Copies {
     /// Finds the plain subscribers of exactly `target`; none if that is empty.
-    pub fn new(
-        subjects: &Arc<Subjects>,
-        target: &str,
-        (keyspace, stream): (&str, &str),
-        format: ClusterFormat,
-    ) -> Self {
+    pub fn new(subjects: &Arc<Subjects>, target: &str, (keyspace, stream): (&str, &str)) -> Self {
         let mut peers = Vec::new();
-        if let Some(pattern) =
-            Pattern::new(target).ok().filter(|_| format.has(Feature::DeliveryCopies))
-        {
+        if let Ok(pattern) = Pattern::new(target) {
             let (interest, table) = (Interest { pattern, queue: None }, subjects.read());
             let all = subjects.peers().into_iter();
             peers.extend(all.filter(|(node, _)| table.peer_has(*node, &interest)).map(|it| it.1));

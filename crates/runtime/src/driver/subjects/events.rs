@@ -24,8 +24,7 @@ pub struct Event {
 
 impl Subjects {
     /// Stores the events of a keyspace in its streams that take their subject, and then gives them
-    /// to subscribers. A stream that refuses them for good, as a full one does, is left out. Needs
-    /// format 3.
+    /// to subscribers. A stream that refuses them for good, as a full one does, is left out.
     ///
     /// # Errors
     /// If another try may store them, as after a full quota or a damaged replica. Then no

@@ -3,13 +3,13 @@
 //! acknowledged after the commit, in the JSON that JetStream's publish calls expect.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use atoll_api::message_ttl::is_ttl_header;
 use atoll_api::refusal::Refusal;
-use atoll_base::{ClusterFormat, Code, Failure, Feature, Happened, Retry};
+use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_client::pull::{Conditional, FILTER_CONDITIONS_MAX, PullOp, PullReply, Rejected, Rollup};
 use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
@@ -65,8 +65,6 @@ pub(super) struct Feeds {
     table: Mutex<Table>,
     added: Notify,
     queued_bytes: QueuedBytes,
-    /// The number of the cluster's format.
-    format: AtomicU64,
 }
 
 struct QueuedBytes(Arc<Budget>);
@@ -135,16 +133,11 @@ impl Feeds {
         names.dedup();
         names.into_iter().filter_map(|name| table.feeds.get(name).cloned()).collect()
     }
-
-    pub(super) fn format(&self) -> ClusterFormat {
-        ClusterFormat(self.format.load(Relaxed))
-    }
 }
 
 impl Subjects {
     /// Follows the catalog. A stream that keeps any subjects keeps its queue, and so its order.
-    pub(super) fn set_feeds(&self, source: &StreamSubjects, format: ClusterFormat) {
-        self.feeds.format.store(format.0, Relaxed);
+    pub(super) fn set_feeds(&self, source: &StreamSubjects) {
         let mut table = lock(&self.feeds.table);
         let old = std::mem::replace(&mut table.source, source.clone());
         if old == *source {
@@ -193,13 +186,9 @@ impl Feed {
         &self,
         message: &Message<'_>,
         record: Option<Record>,
-        format: ClusterFormat,
         check_purge: impl Fn(&StreamName) -> Result<(), Failure>,
     ) -> Result<bool, Failure> {
         let stored = stream_message(message, &self.name.1)?;
-        if stored.subject_filter.is_some() {
-            format.require_feature(Feature::FilterConditions)?;
-        }
         let traceparent = || {
             let mut headers = stored.message.headers.iter();
             headers.find(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")).map(|it| &it.1[..])
@@ -273,12 +262,9 @@ impl Feed {
                 }
             }
             let (work, results) = SharedWork::run(async {
-                match subjects.feeds.format().has(Feature::JetStream) {
-                    true if messages.iter().any(has_ttl) => {
-                        publish_with_ttls(self, &stream, messages).await
-                    }
-                    true => publish(self, &stream, messages).await,
-                    false => publish_without_conditions(&stream, messages).await,
+                match messages.iter().any(has_ttl) {
+                    true => publish_with_ttls(self, &stream, messages).await,
+                    false => publish(self, &stream, messages).await,
                 }
             })
             .await;
@@ -451,33 +437,6 @@ async fn publish_batch(
     }
 }
 
-/// As [`publish`], but refuses the messages that have a condition.
-async fn publish_without_conditions(
-    stream: &Stream,
-    messages: Vec<Conditional>,
-) -> Vec<Result<Appended, NotStored>> {
-    let is_plain = |it: &Conditional| {
-        it.last.or(it.last_of_subject).is_none()
-            && it.last_id.is_none()
-            && it.rollup == Rollup::None
-            && !has_ttl(it)
-    };
-    let are_plain: Vec<_> = messages.iter().map(is_plain).collect();
-    let plain: Vec<_> = messages.into_iter().filter(is_plain).map(|it| it.message).collect();
-    let mut appended = match plain.is_empty() {
-        true => Ok(Vec::new().into_iter()),
-        false => stream.publish_all(plain).await.map(Vec::into_iter),
-    };
-    let text = "message not stored: conditions and rollups need cluster format 3, TTLs format 5";
-    let refusal = NotStored(JsCode::BadRequest, text.into());
-    let result = |is_plain: bool| match &mut appended {
-        _ if !is_plain => Err(refusal.clone()),
-        Ok(all) => all.next().ok_or_else(|| refusal.clone()),
-        Err(failure) => Err((&*failure).into()),
-    };
-    are_plain.into_iter().map(result).collect()
-}
-
 fn size((it, Publisher { reply, .. }): &(Conditional, Publisher)) -> u64 {
     let conditions: usize = it.last_id.iter().chain(&it.subject_filter).map(Bytes::len).sum();
     it.message.cost() + (conditions + reply.len()) as u64 + MESSAGE_OVERHEAD
@@ -562,11 +521,7 @@ mod tests {
         let payload = vec![0; 1 << 20];
         let message = Message { subject: "s", reply: "", headers: b"", payload: &payload };
         let fill = |feed: &Feed| {
-            (0..)
-                .take_while(|_| {
-                    feed.push(&message, None, ClusterFormat::NEWEST, |_| Ok(())).is_ok()
-                })
-                .count()
+            (0..).take_while(|_| feed.push(&message, None, |_| Ok(())).is_ok()).count()
         };
         assert_eq!([fill(&slow), fill(&other)], [191, 58]);
     }

@@ -115,7 +115,7 @@ impl Subjects {
             self.protected.send_replace(Arc::new(ProtectedSubjects::new(auth, streams)));
             self.changed();
         }
-        self.set_feeds(streams, catalog.format());
+        self.set_feeds(streams);
     }
 
     /// Which subjects are protected. After a change, subscriptions must be checked again.

@@ -226,24 +226,21 @@ impl Cluster {
     /// Starts a node that does not run.
     pub(crate) fn start_node(&mut self, node: usize) {
         assert!(self.nodes[node - 1].is_none(), "node {node} runs already");
-        let variables = &self.addresses[node - 1].variables;
-        let variables: Vec<_> = variables.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
-        let name = format!("node-{node}");
-        let process = Process::start_with(self.folder(), &name, &self.args(node), &variables);
-        self.nodes[node - 1] = Some(process);
+        self.start_node_with(node, Path::new(env!("CARGO_BIN_EXE_atoll")), &self.args(node));
     }
 
     /// Starts a node with the build of a release.
     pub(crate) fn start_old_node(&mut self, node: usize, binary: &Path) {
-        let old_name = |flag: &String| flag.replace("--wal-segment", "--log-segment");
-        let args: Vec<_> = self.args(node).iter().map(old_name).collect();
-        self.start_node_with(node, binary, &args);
+        self.start_node_with(node, binary, &self.args(node));
     }
 
     /// Starts a node with another program and these arguments.
     pub(crate) fn start_node_with(&mut self, node: usize, binary: &Path, args: &[String]) {
+        let variables = &self.addresses[node - 1].variables;
+        let variables: Vec<_> = variables.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
         let name = format!("node-{node}");
-        self.nodes[node - 1] = Some(Process::start_binary(binary, self.folder(), &name, args, &[]));
+        let process = Process::start_binary(binary, self.folder(), &name, args, &variables);
+        self.nodes[node - 1] = Some(process);
     }
 
     pub(crate) fn start_all(&mut self) {

@@ -1,6 +1,7 @@
 //! Sends the same random requests to nats-server and Atoll, and compares the responses field by
 //! field. What is left out of the comparison, or avoided by [the requests](super::random_requests),
-//! has its reason under "Differences from nats-server" in `docs/jetstream.md`.
+//! has its reason under "Differences from nats-server" in `docs/jetstream.md`, or in
+//! `docs/design/pull-consumers.md`.
 //!
 //! [`super::scenarios`] compares what depends on time or on several connections.
 

@@ -10,8 +10,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::client::Nats;
 use super::teams::add_team;
@@ -137,7 +135,7 @@ fn assert_has(found: &Value, expected: &Value) {
 /// Go refuses the whole response if a time has another form.
 #[track_caller]
 fn assert_time(found: &Value) {
-    OffsetDateTime::parse(found.as_str().unwrap(), &Rfc3339).unwrap();
+    found.as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
 }
 
 /// Creates a stream with a consumer `c` and so many messages.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, assert_error, bodies};
 use super::{LONG, Nodes, stream_leader};
-use crate::harness::{Cluster, done, eventually};
+use crate::harness::{done, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_options_are_refused_by_name() {
@@ -239,26 +239,6 @@ async fn updates_and_limits_take_effect() {
     .await;
     config["deny_purge"] = false.into();
     assert_error(&nats.call("STREAM.UPDATE.S", config).await, 10052, "cancel deny purge");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
-    crate::upgrade::unpack("format-2-killed", cluster.folder());
-    let nodes = Nodes::start_prepared(cluster).await;
-    done(&nodes.cluster, &["stream", "create", "plain", "--subjects", "plain", "--timeout=60"])
-        .await;
-    crate::auth::expect(&nodes.cluster, "stream create p --partitions=2", 3, "format 3").await;
-    let mut nats = nodes.connect(1).await;
-    assert!(!nats.info.contains("jetstream"), "{}", nats.info);
-    assert_error(&nats.call("INFO", Value::Null).await, 10039, "cluster format 3");
-    for headers in ["", "Nats-Expected-Last-Sequence: 1", ""] {
-        nats.publish("plain", "_INBOX.pull", headers, "x").await;
-    }
-    for expected in [r#""seq":1}"#, "cluster format 3", r#""seq":2}"#] {
-        let response = nats.next("pull").await.body;
-        assert!(response.contains(expected), "{response}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

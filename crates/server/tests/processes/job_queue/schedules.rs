@@ -47,9 +47,8 @@ async fn dues(stream: &Stream) -> Vec<i64> {
     let (mut reader, mut all) = (stream.read().start(), Vec::new());
     while let Some(message) = reader.next().await {
         for (_, time) in message.unwrap().headers.iter().filter(|(name, _)| name == DUE_HEADER) {
-            let format = &time::format_description::well_known::Rfc3339;
-            let time = time::OffsetDateTime::parse(str::from_utf8(time).unwrap(), format);
-            all.push(time.unwrap().unix_timestamp());
+            let time: jiff::Timestamp = str::from_utf8(time).unwrap().parse().unwrap();
+            all.push(time.as_second());
         }
     }
     all

@@ -21,7 +21,7 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
     ),
     (
         "team_at_a_limit_that_needs_much_data_hurts_no_other_team",
-        &["job-queue: 256 MiB for its shard"],
+        &["managing-jobs: 256 MiB for its shard"],
     ),
     (
         "caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace",
@@ -51,14 +51,13 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
     ("generated_lease_id_is_new_and_positive", &["locks: TTL | at least 2 s"]),
     (
         "reason_keeps_the_code_and_the_end_within_the_limit",
-        &["queued-jobs: last error has at most 1,024 bytes"],
+        &["managing-jobs: last error has at most 1,024 bytes"],
     ),
-    ("refusals_of_names_say_why", &["queued-jobs: name has 1 to 256 bytes"]),
+    ("refusals_of_names_say_why", &["job-queue: name has 1 to 256 bytes"]),
     (
         "workers_have_a_limited_number_of_jobs_of_one_name",
-        &["queued-jobs: at most 1,000 jobs of one name"],
+        &["job-queue: at most 1,000 jobs of one name"],
     ),
-    ("schedules_of_a_stream_are_bounded", &["job-queue: 2 MiB for its stream"]),
     ("waiting_calls_leave_streams_for_other_calls", &["etcd: of a connection | 12,288"]),
     ("huge_revision_ends_no_watch_of_other_keys", &["etcd: changes of one revision"]),
     (
@@ -100,17 +99,17 @@ const OTHER_TESTS: &[(&str, &[&str])] = &[
         "users_roles_and_permissions_are_limited",
         &["security: 10,000 users, 10,000 roles, 1,000 permissions per role"],
     ),
-    ("map_tasks_are_limited", &["jobs: 10,000 map tasks"]),
-    ("each_sorted_run_needs_64_kib_of_the_memory", &["jobs: 2,048 sorted runs per 128 MiB"]),
+    ("map_tasks_are_limited", &["mapreduce: 10,000 map tasks"]),
+    ("each_sorted_run_needs_64_kib_of_the_memory", &["mapreduce: 2,048 sorted runs per 128 MiB"]),
     (
         "size_of_a_job_and_number_of_finished_jobs_are_limited",
-        &["jobs: input files may have 16 MiB", "jobs: keeps 100 finished jobs"],
+        &["mapreduce: input files may have 16 MiB", "mapreduce: keeps 100 finished runs"],
     ),
     (
         "lines_longer_than_a_block_are_whole_and_longer_than_the_limit_refused",
-        &["jobs: A line may have 16 MiB"],
+        &["mapreduce: A line may have 16 MiB"],
     ),
-    ("log_keeps_its_last_lines", &["jobs: the last 200 lines"]),
+    ("log_keeps_its_last_lines", &["mapreduce: the last 200 lines"]),
 ];
 
 fn rows_of_limits(page: &str) -> impl Iterator<Item = &str> {

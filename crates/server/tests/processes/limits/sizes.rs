@@ -93,11 +93,11 @@ pub(super) const QUICK: &[SizeLimit] = rows! {
         |team, n| team.stream().await?.consumer("c").prefetch(n).start().await?.close().await;
     "streams: name of a stream with partitions | 247 bytes", 247, "247",
         |team, n| team.keys.stream(text(n)).create_with_partitions(Default::default(), 2).await;
-    "job-queue: message has at most 16 KiB", 16 << 10, "16384", |team, n| {
+    "managing-jobs: message has at most 16 KiB", 16 << 10, "16384", |team, n| {
         let message = NewMessage { body: text(n).into(), ..NewMessage::default() };
         team.stream().await?.set_schedule("s", Schedule::every(LONG, message)).await
     };
-    "job-queue: pages of up to 1,000", 1000, "1000",
+    "managing-jobs: pages of up to 1,000", 1000, "1000",
         |team, n| team.stream().await?.schedules("", n).await;
     "subjects: subject | 1 KiB", 1024, "1024",
         |team, n| team.keys.client().publish(text(n), "").await;

@@ -4,16 +4,16 @@ use atoll_client::ClusterFormat;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::{LONG, stdout, unpack, upgrade};
+use super::{LONG, OLD_DATA, stdout, unpack, upgrade};
 use crate::auth::expect;
 use crate::harness::{Cluster, done};
 use crate::jetstream::{Nodes, bodies};
 
-pub(super) async fn upgrade_and_restart(cluster: &mut Cluster, from: ClusterFormat) {
+pub(super) async fn upgrade_and_restart(cluster: &mut Cluster) {
     let format = async |cluster: &Cluster| {
         cluster.client(LONG).await.newest_catalog().await.expect("the catalog").format()
     };
-    assert_eq!(format(cluster).await, from);
+    assert_eq!(format(cluster).await, ClusterFormat::OLDEST);
     upgrade(cluster).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
     cluster.start_all();
@@ -76,7 +76,7 @@ pub(super) async fn check_consumers(nodes: &Nodes) {
 
 /// Starts the nodes of an archive that `tests/data/coordination.sh` wrote.
 pub(super) async fn start_in_regions(archive: &str) -> Cluster {
-    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let mut cluster = Cluster::prepare(3, OLD_DATA);
     unpack(archive, cluster.folder());
     for (node, region) in cluster.all().zip(["eu", "us", "ap"]) {
         cluster.set_variables(node, vec![("ATOLL_REGION".into(), region.into())]);

@@ -1,13 +1,11 @@
 //! Data and a backup of the release `905dea4`.
 
-use atoll_client::{AuthChange, ClusterFormat, KeyspaceSpec};
-
 use super::contents::{
     Contents, check_consumers, check_contents, check_coordination, check_waiter_and_lease,
     start_in_regions, upgrade_and_restart,
 };
-use super::{LONG, stdout, unpack};
-use crate::harness::{Cluster, done};
+use super::{OLD_DATA, stdout, unpack};
+use crate::harness::Cluster;
 use crate::jetstream::Nodes;
 
 /// What the release finds in its data.
@@ -28,11 +26,11 @@ const CONTENTS: Contents = Contents {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_opens_and_upgrades() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-3-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_contents(&nodes, &CONTENTS).await;
-    check_refusal_and_upgrade(&mut nodes.cluster).await;
+    upgrade_and_restart(&mut nodes.cluster).await;
     check_contents(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
@@ -58,46 +56,13 @@ async fn backup_is_made_from_the_data() {
     check_consumers(&nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_is_made_under_load_before_the_upgrade() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
-    unpack("format-3-killed", cluster.folder());
-    let nodes = Nodes::start_prepared(cluster).await;
-    let client = nodes.cluster.client(LONG).await;
-    client.create_keyspace(&KeyspaceSpec::new("busy")).await.expect("a keyspace");
-    let busy = client.keyspace("busy");
-    busy.stream("log").create(Default::default()).await.expect("a stream");
-    let writer = tokio::spawn(async move {
-        for next in 2..u64::MAX {
-            let txn = busy.txn().put("next", next.to_string()).publish("log", Default::default());
-            txn.commit().await.expect("a publish");
-        }
-    });
-    done(&nodes.cluster, &["backup", "create", "made"]).await;
-    assert!(!writer.is_finished(), "no write failed");
-    writer.abort();
-    stdout(&nodes.cluster, "backup restore made --replace");
-    let busy = nodes.cluster.client(LONG).await.keyspace("busy");
-    let next = busy.get("next").await.expect("a get").map_or("1".into(), |kv| kv.value);
-    assert_eq!(next, busy.stream("log").info().await.expect("the stream").next.to_string());
-    check_contents(&nodes, &CONTENTS).await;
-    check_consumers(&nodes).await;
-}
-
 /// `tests/data/coordination.sh` wrote this data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_locks_and_leases_are_kept() {
     let mut cluster = start_in_regions("format-3-coordination").await;
     check_coordination(&cluster).await;
-    check_refusal_and_upgrade(&mut cluster).await;
+    upgrade_and_restart(&mut cluster).await;
     check_coordination(&cluster).await;
     check_waiter_and_lease(&cluster).await;
     cluster.check_sound();
-}
-
-async fn check_refusal_and_upgrade(cluster: &mut Cluster) {
-    let change = AuthChange::SetJetStreamKeyspace { user: "app".into(), keyspace: "team".into() };
-    let refusal = cluster.client(LONG).await.change_auth(&change).await.expect_err("a refusal");
-    assert!(refusal.message.contains("need cluster format 4"), "{refusal}");
-    upgrade_and_restart(cluster, ClusterFormat::V3).await;
 }

@@ -1,13 +1,12 @@
 //! Data and backups of the release `c7cf89e`.
 
-use atoll_client::ClusterFormat;
 use serde_json::json;
 
 use super::contents::{
     Contents, check_consumers, check_contents, check_coordination, check_waiter_and_lease, object,
     start_in_regions, upgrade_and_restart,
 };
-use super::{stdout, unpack};
+use super::{OLD_DATA, stdout, unpack};
 use crate::harness::Cluster;
 use crate::jetstream::Nodes;
 
@@ -28,7 +27,7 @@ const CONTENTS: Contents = Contents {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_opens_and_upgrades() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-4-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_keyspaces(&nodes, &CONTENTS).await;
@@ -39,11 +38,7 @@ async fn data_opens_and_upgrades() {
         "stream pause new-jobs c",
         "stream schedule new-jobs tick --every 1h",
     ];
-    for line in of_format_5 {
-        let (code, said) = nodes.cluster.run(&Vec::from_iter(line.split(' '))).await;
-        assert!(code == 3 && said.contains("need cluster format 5"), "{line}: {said}");
-    }
-    upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V4).await;
+    upgrade_and_restart(&mut nodes.cluster).await;
     of_format_5.into_iter().for_each(|line| _ = stdout(&nodes.cluster, line));
     stdout(&nodes.cluster, "delete new-count");
     check_keyspaces(&nodes, &CONTENTS).await;
@@ -82,7 +77,7 @@ async fn backup_is_made_from_the_data() {
 async fn regions_locks_and_leases_are_kept() {
     let mut cluster = start_in_regions("format-4-coordination").await;
     check_coordination(&cluster).await;
-    upgrade_and_restart(&mut cluster, ClusterFormat::V4).await;
+    upgrade_and_restart(&mut cluster).await;
     check_coordination(&cluster).await;
     assert_eq!(object(&cluster, "lock report --show")["holders"][0]["host"], "127.0.0.1");
     check_waiter_and_lease(&cluster).await;

@@ -1,13 +1,12 @@
 //! Data and backups of the release `d4be55d`.
 
-use atoll_client::ClusterFormat;
 use serde_json::{Value, json};
 
 use super::contents::{
     Contents, check_consumers, check_coordination, check_waiter_and_lease, digest, object,
     start_in_regions, upgrade_and_restart,
 };
-use super::{format_4, stdout, unpack};
+use super::{OLD_DATA, format_4, stdout, unpack};
 use crate::harness::Cluster;
 use crate::jetstream::Nodes;
 
@@ -35,11 +34,11 @@ const REMINDERS: &str = "93d4e5c77838e0aa5cb6647c385c810a7c2782bf769029e6c420052
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_opens_and_upgrades() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-5-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_keyspaces(&nodes, &CONTENTS).await;
-    upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V5).await;
+    upgrade_and_restart(&mut nodes.cluster).await;
     check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
@@ -62,7 +61,7 @@ async fn encrypted_chain_of_backups_is_restored() {
 async fn regions_locks_and_leases_are_kept() {
     let mut cluster = start_in_regions("format-5-coordination").await;
     check_coordination(&cluster).await;
-    upgrade_and_restart(&mut cluster, ClusterFormat::V5).await;
+    upgrade_and_restart(&mut cluster).await;
     check_coordination(&cluster).await;
     check_waiter_and_lease(&cluster).await;
     cluster.check_sound();

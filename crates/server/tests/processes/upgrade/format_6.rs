@@ -1,13 +1,12 @@
 //! Data and backups of the release `4125f97`.
 
-use atoll_client::ClusterFormat;
 use serde_json::json;
 
 use super::contents::{
     Contents, check_consumers, check_coordination, check_waiter_and_lease, object,
     start_in_regions, upgrade_and_restart,
 };
-use super::{LONG, format_5, stdout, unpack};
+use super::{LONG, OLD_DATA, format_5, stdout, unpack};
 use crate::harness::{Cluster, eventually};
 use crate::jetstream::Nodes;
 
@@ -32,15 +31,11 @@ const MAIL_ERROR: &str = "exit code 3: no mail server";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_opens_and_upgrades() {
-    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    let cluster = Cluster::prepare(3, OLD_DATA);
     unpack("format-6-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_keyspaces(&nodes, &CONTENTS).await;
-    // A restore of the records that are new in format 6 does not need the upgrade.
-    unpack("format-6-backup", &nodes.cluster.folder().join("backups"));
-    stdout(&nodes.cluster, &format!("{RESTORE} --keyspace large --as restored"));
-    check_invoices(&nodes.cluster, "restored");
-    upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V6).await;
+    upgrade_and_restart(&mut nodes.cluster).await;
     check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
@@ -62,7 +57,7 @@ async fn regions_locks_leases_owners_and_retries_are_kept() {
     let mut cluster = start_in_regions("format-6-coordination").await;
     check_coordination(&cluster).await;
     check_items_of_user(&cluster);
-    upgrade_and_restart(&mut cluster, ClusterFormat::V6).await;
+    upgrade_and_restart(&mut cluster).await;
     check_coordination(&cluster).await;
     check_items_of_user(&cluster);
     check_waiter_and_lease(&cluster).await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_client::{Client, ClusterFormat, Options};
+use atoll_client::{Client, Options};
 use serde_json::json;
 
 use super::contents::{
@@ -38,7 +38,7 @@ async fn data_opens_and_upgrades() {
     unpack("format-7-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_keyspaces(&nodes).await;
-    upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V7).await;
+    upgrade_and_restart(&mut nodes.cluster).await;
     check_keyspaces(&nodes).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
@@ -60,7 +60,7 @@ async fn regions_locks_leases_owners_and_waiting_jobs_are_kept() {
     let mut cluster = start_in_regions("format-7-coordination").await;
     check_coordination(&cluster).await;
     check_postponed_job(&cluster);
-    upgrade_and_restart(&mut cluster, ClusterFormat::V7).await;
+    upgrade_and_restart(&mut cluster).await;
     check_coordination(&cluster).await;
     check_postponed_job(&cluster);
     format_6::check_items_of_user(&cluster);

@@ -111,7 +111,7 @@ impl Change {
             Self::Claim(name, patterns) => {
                 let all = view.stream_subjects();
                 let compares = vec![all.check_unclaimed(name, patterns, view.revision())?];
-                let step = all.plan(name, patterns, view.format())?;
+                let step = all.plan(name, patterns)?;
                 step.map(|step| TxnOp { compares, then: vec![step], otherwise: Vec::new() })
             }
             Self::AddSchedule(schedule) => plan::schedule::add(view, schedule)?,

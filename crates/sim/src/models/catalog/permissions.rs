@@ -2,7 +2,7 @@
 //! applied here to one key or subject at a time.
 
 use atoll_api::{Command, KeyEnd, Op, StreamOp};
-use atoll_base::{ClusterFormat, KeyspaceId, Rng};
+use atoll_base::{KeyspaceId, Rng};
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::{
     AuthMode, Check, Denied, KEYSPACE_HEADER, OPEN_SUBJECTS, Permission, ProtectedSubjects, ROOT,
@@ -88,13 +88,14 @@ impl<'a> Caller<'a> {
         ];
         let expected = [may_delete, may_delete && has_pattern(&new[0])];
         agree(&found, &expected, || format!("deleting {name:?}, and giving it {new:?}"))?;
-        // In the first format a user may have 128 patterns, among those that it could have set.
+        // A user has nine tenths of what the patterns leave that it could not have set.
         let usable = self.reference.subjects.iter().filter(|it| self.has_stream(ReadWrite, it.0));
         let own = usable.flat_map(|it| it.1).filter(|it| has_pattern(it)).count();
         let replaced = self.reference.subjects.get(&name).into_iter().flatten().count();
-        let (many, all) =
-            (vec![new[0].clone(); 129 + replaced - own], self.catalog.stream_subjects());
-        let fits = |new| check.pattern_limit(&name.1, new, all, ClusterFormat::FIRST).is_ok();
+        let all = self.catalog.stream_subjects();
+        let left = 28_000 - (self.reference.subjects.values().flatten().count() - own);
+        let many = vec![new[0].clone(); left - left / 10 + 1 + replaced - own];
+        let fits = |new| check.pattern_limit(&name.1, new, all).is_ok();
         agree(&[fits(&many[1..]), fits(&many)], &[true, false], || {
             format!("the limit beside {own}")
         })

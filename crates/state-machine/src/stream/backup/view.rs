@@ -1,8 +1,6 @@
 //! The streams of a shard at one moment, for a backup. They are read from their records in a view
 //! of the engine, so opening costs the same for any number of streams, consumers and messages.
 
-mod compat;
-
 use std::ops::Bound;
 
 use atoll_api::control_op::{ControlKind, SavedControl, SavedSchedule};
@@ -105,15 +103,12 @@ impl StreamView {
     /// Reads a page.
     ///
     /// # Errors
-    /// `InvalidArgument` for a stream outside the view's range, `TooLarge` for a consumer with too
-    /// many deferred messages to list, `Damaged` when the engine fails.
+    /// `InvalidArgument` for a stream outside the view's range,  `Damaged` when the engine fails.
     pub fn read(&self, query: &ViewQuery) -> Result<ViewResponse, Failure> {
         let page = match query {
             ViewQuery::Streams { after } => self.streams(after).map(ViewResponse::Streams),
-            ViewQuery::Consumers { stream, .. }
-            | ViewQuery::ConsumersWithoutDeferred { stream, .. }
+            ViewQuery::ConsumersWithoutDeferred { stream, .. }
             | ViewQuery::Deferred { stream, .. }
-            | ViewQuery::Controls { stream }
             | ViewQuery::Errors { stream, .. }
             | ViewQuery::Postponed { stream, .. }
             | ViewQuery::ControlsInMemory { stream }
@@ -123,10 +118,6 @@ impl StreamView {
             {
                 let text = format!("stream {} is outside the range of the view", text(stream));
                 return Err(Failure::new(Code::InvalidArgument, text));
-            }
-            ViewQuery::Consumers { stream, after } => {
-                let all = self.consumers(stream, after).map(|it| self.with_deferred(stream, it?));
-                page(all, consumer_cost).map(ViewResponse::Consumers)
             }
             ViewQuery::ConsumersWithoutDeferred { stream, after } => {
                 let all = self.consumers(stream, after).map(|it| it.map(|(viewed, _)| viewed));
@@ -143,7 +134,6 @@ impl StreamView {
                 let found = self.saved_jobs(stream, consumer, *from, OpenJob::saved_postponement);
                 found.map(|(all, next)| ViewResponse::Postponed(all, next))
             }
-            ViewQuery::Controls { stream } => self.all_controls(stream).map(ViewResponse::Controls),
             ViewQuery::ControlsInMemory { stream } => {
                 self.controls(stream).map(ViewResponse::Controls)
             }

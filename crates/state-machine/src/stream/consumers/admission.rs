@@ -50,7 +50,7 @@ impl StateMachine {
             "the consumers and workers of shard {shard} would have {} bytes, limit is {BYTES_MAX}",
             of_all + added
         );
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+        Err(Failure::new(Code::Overloaded, text).with_retry(Retry::Never))
     }
 
     /// Checks that the consumer's owner has room for the messages that a worker may get.

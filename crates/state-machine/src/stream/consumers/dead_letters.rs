@@ -23,7 +23,7 @@ use crate::stream::pull::state::PullState;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::state::StreamState;
-use crate::stream::table::{StreamTable, full, text};
+use crate::stream::table::{StreamTable, full, full_for, text};
 use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
 
 impl StreamTable {
@@ -274,7 +274,7 @@ impl Evicted {
             // A stream that is over its limits already is left to the cleanup.
             if offset >= floor || is_over(stream.count(), stream.bytes) {
                 let stream = &text(name).to_string();
-                return Err(full(Refusal::StreamBlocked { stream, offset }.to_string()));
+                return Err(full_for(Refusal::StreamBlocked { stream, offset }));
             }
             self.bytes += stored.len() as u64;
             (self.end, self.count) = (offset + 1, self.count + 1);

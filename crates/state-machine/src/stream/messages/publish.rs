@@ -20,7 +20,7 @@ use crate::stream::jobs::waiting::{Arrival, WaitingJob};
 use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::state::StreamState;
-use crate::stream::table::{StreamTable, full, text};
+use crate::stream::table::{StreamTable, full, full_for, text};
 use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 
 /// An encoded message, with the fields that the stream's state tracks.
@@ -362,7 +362,7 @@ fn check_space_without(
         _ => return Ok(()),
     };
     let stream = &text(name).to_string();
-    Err(full(Refusal::StreamFull { stream, count, unit, limit }.to_string()))
+    Err(full_for(Refusal::StreamFull { stream, count, unit, limit }))
 }
 
 /// Refuses messages for which the default limit would remove one that a consumer lacks.
@@ -385,5 +385,5 @@ pub(crate) fn check_unread(
         return Ok(());
     }
     let stream = &text(name).to_string();
-    Err(full(Refusal::StreamUnread { stream, limit, consumers }.to_string()))
+    Err(full_for(Refusal::StreamUnread { stream, limit, consumers }))
 }

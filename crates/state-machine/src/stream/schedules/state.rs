@@ -129,7 +129,7 @@ impl ScheduleState {
             name.escape_ascii(),
             stream.escape_ascii()
         );
-        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
+        Err(Failure::new(Code::Damaged, text).with_retry(Retry::Never))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

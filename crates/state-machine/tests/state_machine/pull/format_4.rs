@@ -163,7 +163,8 @@ fn a_view_keeps_its_moment_and_only_commands_count_as_changes() {
     assert_eq!(page, Ok(ViewResponse::Messages(messages)));
     let consumers: Vec<_> = info.consumers.into_iter().zip(pull.into_iter().map(Some)).collect();
     for (after, rest) in [("", 0), ("c", 1), ("d", 2)] {
-        let page = view.read(&ViewQuery::Consumers { stream: STREAM, after: after.into() });
+        let page =
+            view.read(&ViewQuery::ConsumersWithoutDeferred { stream: STREAM, after: after.into() });
         assert_eq!(page, Ok(ViewResponse::Consumers(consumers[rest..].to_vec())));
     }
     let page = view.read(&ViewQuery::Streams { after: "".into() });

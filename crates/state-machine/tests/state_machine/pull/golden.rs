@@ -184,7 +184,6 @@ fn views_of_format_4_have_not_changed() {
     for (op, bytes) in [
         (ViewOp::Open(KeyRange::ALL), "09010000"),
         (read(ViewQuery::Streams { after: STREAM }), "090205010173"),
-        (read(ViewQuery::Consumers { stream: STREAM, after: "c".into() }), "0902050201730163"),
         (
             read(ViewQuery::ConsumersWithoutDeferred { stream: STREAM, after: "c".into() }),
             "0902050401730163",

@@ -9,5 +9,5 @@ mod format_6;
 mod golden;
 mod model;
 mod protection;
-mod shard;
+pub(crate) mod shard;
 mod ttl;

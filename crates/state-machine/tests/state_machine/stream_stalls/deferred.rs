@@ -4,7 +4,7 @@ use atoll_api::pull_load::PullLoad;
 use atoll_api::stream_view::{ViewQuery, ViewResponse};
 use atoll_api::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
 use atoll_base::{Epoch, KeyspaceId, Revision};
-use atoll_state_machine::stream::{DELAYED_MAX, PageSize, UNACKNOWLEDGED_MAX};
+use atoll_state_machine::stream::{DELAYED_MAX, PageSize};
 use atoll_storage::{Engine, Tree};
 
 use super::*;
@@ -82,23 +82,6 @@ fn offsets_are_listed_whole_or_refused() {
     };
     assert_eq!((list(4), list(3)), (Ok(vec![1, 2]), Err(Code::TooLarge)));
     assert_eq!(state_machine.backlog_bytes(), 4 * 132);
-}
-
-#[test]
-fn view_refuses_a_position_that_no_load_takes() {
-    let mut shard = Shard::of_format_5(Retention::Work);
-    shard.join("by key", 9);
-    let messages = vec![NewMessage { key: "k".into(), ..NewMessage::default() }; 1000];
-    let publish = [Command::anonymous(Op::Stream(StreamOp::Publish { stream: JOBS, messages }))];
-    for _ in 0..=UNACKNOWLEDGED_MAX / 1000 {
-        let entry = shard.steady.entry(START, &publish);
-        shard.steady.apply(&[entry]);
-    }
-    let Replica { state_machine, engine, .. } = &shard.steady;
-    let view = state_machine.stream_view(engine, KeyRange::ALL).unwrap();
-    let refused = view.read(&ViewQuery::Consumers { stream: JOBS, after: Bytes::new() });
-    assert_eq!(refused.unwrap_err().code, Code::TooLarge);
-    view.read(&ViewQuery::ConsumersWithoutDeferred { stream: JOBS, after: Bytes::new() }).unwrap();
 }
 
 #[test]
@@ -214,7 +197,6 @@ fn backup_lists_deferred_messages_and_a_restore_defers_them_again() {
         other => panic!("{other:?}"),
     };
     let (consumer, after) = (Bytes::from("by key"), Bytes::new());
-    assert_eq!(offsets(ViewQuery::Consumers { stream: JOBS, after: after.clone() }), [1, 2, 3, 4]);
     assert_eq!(offsets(ViewQuery::ConsumersWithoutDeferred { stream: JOBS, after }), [2]);
     let query = ViewQuery::Deferred { stream: JOBS, consumer: consumer.clone(), from: 2 };
     assert_eq!(offsets(query), [3, 4]);

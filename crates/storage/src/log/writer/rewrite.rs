@@ -51,8 +51,7 @@ enum Stage {
 }
 
 impl LogWriter {
-    /// Lets the writer copy old entries while the log has more than this many segments. Builds before
-    /// cluster format 6 can't read the copies.
+    /// Lets the writer copy old entries while the log has more than this many segments.
     pub fn rewrite_beyond(&mut self, segments: usize) {
         self.rewrite.threshold = Some(segments.max(1));
     }

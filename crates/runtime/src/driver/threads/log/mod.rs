@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use atoll_base::{Code, Failure, Feature, LaneId, LogWriteId, NodeId};
+use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
 use atoll_node::Input;
 use atoll_replica::PeerMessage;
 use atoll_storage::log::SEGMENTS_BEFORE_REWRITE;
@@ -205,9 +205,7 @@ impl Worker {
         if self.writer.take_shrunk() || !pins.is_empty() {
             let segments = self.writer.excess_segments();
             self.ctx.lanes.broadcast(|| Input::LogPinned { shards: pins.clone(), segments });
-            if self.ctx.format().has(Feature::LogRewrites) {
-                self.writer.rewrite_beyond(SEGMENTS_BEFORE_REWRITE + self.ctx.log_budget());
-            }
+            self.writer.rewrite_beyond(SEGMENTS_BEFORE_REWRITE + self.ctx.log_budget());
         }
     }
 

@@ -2,8 +2,7 @@
 
 use atoll_api::control_op::{AdvanceBatch, ScheduleRange, ScheduleStep};
 use atoll_api::pull_load::PullLoad;
-use atoll_api::stream_view::{ViewQuery, ViewResponse};
-use atoll_api::{KeyRange, LoadData, LoadOp, Proposer, Right};
+use atoll_api::{LoadData, LoadOp, Proposer, Right};
 use atoll_base::codec::Reader;
 use atoll_base::{ClusterFormat, Revision};
 
@@ -52,15 +51,6 @@ impl Shard {
         }))
     }
 
-    fn controls_of_released_backup(&self) -> Result<usize, Code> {
-        let view =
-            self.steady.state_machine.stream_view(&self.steady.engine, KeyRange::ALL).unwrap();
-        match view.read(&ViewQuery::Controls { stream: JOBS }).map_err(|it| it.code)? {
-            ViewResponse::Controls(all) => Ok(all.len()),
-            other => panic!("{other:?}"),
-        }
-    }
-
     fn check_index(&self) {
         self.steady.state_machine.check(&self.steady.engine).unwrap();
     }
@@ -72,10 +62,8 @@ fn many_schedules_take_no_memory_and_go_with_their_stream() {
     let memory = shard.steady.state_machine.memory_bytes();
     shard.set_schedules(0..2048);
     assert!(!shard.listed_schedules("", None).1);
-    assert_eq!(shard.controls_of_released_backup(), Ok(2048));
     shard.set_schedules(2048..2049);
     assert!(shard.listed_schedules("", None).1);
-    assert_eq!(shard.controls_of_released_backup(), Err(Code::TooLarge));
     assert_eq!(shard.restarted.state_machine.memory_bytes(), memory);
     shard.run(StreamOp::Delete { stream: JOBS }).unwrap();
     assert_eq!(shard.steady.state_machine.stream_names().count(), 0);
@@ -92,7 +80,6 @@ fn schedule_of_format_5_is_listed_and_moves_at_its_next_step() {
     shard.control(advance).unwrap();
     shard.set_schedules([2, 4].into_iter());
     assert_eq!(shard.steady.state_machine.saved_controls(&JOBS).len(), 2);
-    assert_eq!(shard.controls_of_released_backup(), Ok(5));
     assert_eq!(shard.listed_schedules("1", Some(3)).0, ["2", "3", "4"]);
     assert_eq!(shard.published_and_skipped(), (1, 0));
 }
@@ -134,7 +121,6 @@ fn restore_keeps_the_pause_of_a_schedule() {
     let mut shard = Shard::of_format_6(Retention::Work);
     shard.control(set(each_second())).unwrap();
     shard.control(ControlOp::PauseSchedule).unwrap();
-    assert_eq!(shard.controls_of_released_backup(), Err(Code::TooLarge));
     let saved = |it: &Replica| {
         it.state_machine
             .save_schedules(&*it.engine.view(), &JOBS, |first| Err(first.unwrap()))

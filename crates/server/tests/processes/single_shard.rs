@@ -1,15 +1,11 @@
-//! Programs that were written before shards could split.
+//! Clients of the gRPC API, which don't know shards, beside splits.
 
 use std::time::Duration;
 
-use atoll_client::{Client, Include, Keys, LeaseId, PutOp};
+use atoll_client::{Client, Keys, LeaseId, PutOp};
 use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_transport::stub::v1::kv_client::KvClient;
-use atoll_transport::stub::v1::session_client::SessionClient;
 use atoll_wire::v1 as pb;
-use pb::call::Body as Request;
-use pb::response::Body as Response;
-use prost::Message as _;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::{Cluster, eventually};
@@ -26,17 +22,6 @@ async fn start() -> (Cluster, Client, Channel) {
     (cluster, client, channel)
 }
 
-/// Sends one call to the keyspace's first shard, as a library of format 1 does.
-async fn old_call(client: &Client, channel: &Channel, keyspace: &str, body: Request) -> Response {
-    let shard = client.describe_keyspace(keyspace).await.expect("it exists").shards[0].shard.0;
-    let call =
-        pb::Call { id: 1, shard, epoch: 0, timeout_ms: 30_000, user: None, body: Some(body) };
-    let frame = pb::ClientFrame { calls: vec![call.encode_to_vec().into()] };
-    let opened = SessionClient::new(channel.clone()).open(tokio_stream::once(frame)).await;
-    let frame = opened.expect("a session").into_inner().message().await.expect("no error");
-    frame.expect("a frame").answers.remove(0).body.expect("a body")
-}
-
 fn txn(keyspace: &str, keys: [&'static str; 2]) -> pb::TxnRequest {
     let [then, otherwise] = keys.map(|key| {
         let put = pb::PutRequest { key: key.into(), ..Default::default() };
@@ -49,27 +34,15 @@ fn txn(keyspace: &str, keys: [&'static str; 2]) -> pb::TxnRequest {
 async fn leases_continue_after_a_split() {
     let (mut cluster, client, channel) = start().await;
     let keyspace = client.keyspace("default");
-    for (lease, keys) in [(1, ["a", "z"]), (2, ["b", "y"])] {
-        let (id, _) = keyspace.leases().grant_only(Some(LeaseId(lease)), LONG).await.unwrap();
-        for key in keys {
-            let put = PutOp { key: key.into(), lease: Some(id), ..PutOp::default() };
-            keyspace.put_with(put).await.unwrap();
-        }
+    let (id, _) = keyspace.leases().grant_only(Some(LeaseId(2)), LONG).await.unwrap();
+    for key in ["b", "y"] {
+        let put = PutOp { key: key.into(), lease: Some(id), ..PutOp::default() };
+        keyspace.put_with(put).await.unwrap();
     }
     client.split("default", "m").await.unwrap();
     let renew = |lease| pb::KeepAliveRequest { leases: vec![lease], ..Default::default() };
     let show = |lease| pb::LeaseShowRequest { lease, ..Default::default() };
     let revoke = |lease| pb::LeaseRevokeRequest { lease, ..Default::default() };
-
-    let call = async |body| old_call(&client, &channel, "default", body).await;
-    let sent = std::time::Instant::now();
-    let Response::KeepAlive(kept) = call(Request::KeepAlive(renew(1))).await else { panic!() };
-    let left = keyspace.leases().status(LeaseId(1), Include::No).await.unwrap().left;
-    assert!(left + sent.elapsed() + Duration::from_millis(1) >= LONG, "a copy has {left:?}");
-    let Response::LeaseShow(status) = call(Request::LeaseShow(show(1))).await else { panic!() };
-    let request = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: ID, ..revoke(1) });
-    let Response::LeaseRevoke(revoked) = call(request).await else { panic!() };
-    assert_eq!((kept.leases[0].ttl_ms, status.attached, revoked.deleted), (120_000, 2, 2));
 
     let mut grpc = CoordinationClient::new(channel);
     let mut renewals = grpc.keep_alive(tokio_stream::once(renew(2))).await.unwrap().into_inner();
@@ -106,20 +79,10 @@ async fn grpc_watch_and_transactions_continue_after_a_split() {
 #[tokio::test]
 async fn requests_that_depend_on_boundaries_stop_automatic_splits() {
     let (mut cluster, client, channel) = start().await;
-    for name in ["watch", "lease", "txn", "grpc-txn"] {
-        cluster.keyspace(&client, name, &[]).await;
-    }
+    cluster.keyspace(&client, "grpc-txn", &[]).await;
     let _watch = client.keyspace("default").watch(Keys::all()).start().await.unwrap();
     let _lock = client.lock("x").acquire().await.unwrap();
     let grant = pb::LeaseGrantRequest { ttl_ms: 5000, ..Default::default() };
-    for (name, body) in [
-        ("default", Request::Txn(txn("", ["a", "a"]))),
-        ("txn", Request::Txn(txn("", ["a", "z"]))),
-        ("watch", Request::Watch(pb::WatchRequest { start: "a".into(), ..Default::default() })),
-        ("lease", Request::LeaseGrant(grant.clone())),
-    ] {
-        old_call(&client, &channel, name, body).await;
-    }
     CoordinationClient::new(channel.clone()).grant_lease(grant).await.unwrap();
     KvClient::new(channel).txn(txn("grpc-txn", ["a", "z"])).await.unwrap();
     eventually("only one keyspace still splits", LONG, async || {
