@@ -88,3 +88,8 @@ pub use versions::{Row, UpdatePlace, VersionBatch, VersionStore};
 pub use watch::{
     Poll, PollLimits, WatchBatch, WatchEnd, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
+
+#[cfg(test)]
+mod tests {
+    mod released_logs;
+}

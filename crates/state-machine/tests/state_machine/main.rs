@@ -17,6 +17,7 @@ mod marks;
 mod merge;
 mod message_ids;
 mod old_revisions;
+mod old_rules;
 mod past;
 mod places;
 mod pull;
