@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use atoll_client::{
-    Bytes, Code, Copies, Failure, JobId, KeyRange, KeyspaceSpec, Options, Protocol, Revision,
+    Bytes, Code, Copies, Failure, KeyRange, KeyspaceSpec, MapReduceId, Options, Protocol, Revision,
     Secret, ShardId, SnapshotPart, Tls,
 };
 use pyo3::prelude::*;
@@ -12,8 +12,8 @@ use pyo3::prelude::*;
 use crate::call::Call;
 use crate::convert::{Data, Range, Seconds, choose, exception, set};
 use crate::cursor::{Cursor, Source, subject_message};
-use crate::jobs::{Job, JobSpec};
 use crate::keyspace::{Cache, Keyspace, Scan, ScanOptions};
+use crate::mapreduce::{Job, JobSpec};
 use crate::process::Owned;
 use crate::transaction::Attempts;
 
@@ -220,7 +220,7 @@ impl Client {
     }
 
     fn job(&self, id: u64) -> PyResult<Job> {
-        Ok(Job::new(&self.0, self.0.get()?.jobs().get(JobId(id))))
+        Ok(Job::new(&self.0, self.0.get()?.jobs().get(MapReduceId(id))))
     }
 }
 

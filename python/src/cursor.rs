@@ -14,8 +14,8 @@ use tokio::sync::{Mutex, watch};
 use crate::call::{Call, Output};
 use crate::convert::Seconds;
 use crate::delivery::Delivery;
-use crate::jobs::JobOutput;
 use crate::keyspace::entry;
+use crate::mapreduce::JobOutput;
 use crate::process::Owned;
 use crate::streams::message;
 

@@ -11,9 +11,9 @@ mod client;
 mod convert;
 mod cursor;
 mod delivery;
-mod jobs;
 mod keyspace;
 mod locks;
+mod mapreduce;
 mod process;
 mod runner;
 mod streams;
@@ -28,9 +28,9 @@ mod _native {
         client::{Client, Snapshot, connect, read_password},
         cursor::Cursor,
         delivery::Delivery,
-        jobs::Job,
         keyspace::{Cache, Keyspace, Scan},
         locks::{Held, Lease},
+        mapreduce::Job,
         process::runtime_socket,
         runner::{Handling, Runner, work},
         streams::Stream,

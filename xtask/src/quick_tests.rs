@@ -30,7 +30,7 @@ pub(crate) const PROCESS_TESTS: &[&str] = &[
     "guide::example_of_the_guide_runs_twice",
     "jetstream::consumers::pull_requests_wait_expire_and_get_redeliveries",
     "jetstream::streams::bucket_keeps_history_and_lists_the_last_value_of_each_key",
-    "jobs::lab1_word_count_indexer_and_early_exit",
+    "mapreduce::lab1_word_count_indexer_and_early_exit",
     "languages::json::keys_leases_and_locks_take_text",
     "leaderless::commands_work_or_are_refused_with_the_reason",
     "primary_backup::watch_and_lock_survive_split_and_failover",

@@ -13,7 +13,8 @@ use crate::regions::RegionsArgs;
 use crate::report::Report;
 use crate::target::Route;
 use crate::{
-    background, import, jobs, kubernetes, layouts, messages, plan, recovery, rows, transactions,
+    background, import, kubernetes, layouts, mapreduce, messages, plan, recovery, rows,
+    transactions,
 };
 
 /// Operations with their numbers of clients.
@@ -101,13 +102,13 @@ impl HeadlineArgs {
 impl AllArgs {
     pub(crate) async fn run(&self, plan: &PlanArgs) -> Result<()> {
         let binary = self.binary.as_deref();
-        let text = jobs::Text::generate(&plan.folder)?;
+        let text = mapreduce::Text::generate(&plan.folder)?;
         let many = plan.with_keys(self.many_keys);
         let mut all = Vec::new();
         for _ in 0..self.runs {
             all.extend(self.beside_etcd(plan).await?);
             all.extend(rows::run(messages::measure(binary, &self.nats, plan)).await?);
-            all.extend(jobs::measure(binary, &self.duckdb, &text)?);
+            all.extend(mapreduce::measure(binary, &self.duckdb, &text)?);
         }
         let mut ycsb = many.clone();
         (ycsb.settle, ycsb.warmup) = (YCSB_SETTLE_SECONDS, YCSB_WARMUP_SECONDS);

@@ -11,7 +11,7 @@ use atoll_base::Rng;
 
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
-use crate::jobs::Text;
+use crate::mapreduce::Text;
 use crate::rows::{Did, Rows};
 use crate::target::{Client, Target};
 use crate::workload::Workload;

@@ -21,10 +21,10 @@ mod comparison;
 mod etcd;
 mod fanout;
 mod import;
-mod jobs;
 mod kubernetes;
 mod layouts;
 mod load;
+mod mapreduce;
 mod messages;
 mod plan;
 mod process;
@@ -197,12 +197,15 @@ async fn main() -> Result<()> {
         Task::Headline(args) => args.run(&cli.plan).await,
         Task::Import { binary } => import::measure(binary.as_deref(), &cli.plan).await,
         Task::Jobs { binary, peer } => {
-            let text = jobs::Text::generate(&cli.plan.folder)?;
-            println!("{}", comparison::table(&jobs::measure(binary.as_deref(), peer, &text)?)?);
+            let text = mapreduce::Text::generate(&cli.plan.folder)?;
+            println!(
+                "{}",
+                comparison::table(&mapreduce::measure(binary.as_deref(), peer, &text)?)?
+            );
             Ok(())
         }
         Task::Background { binary } => {
-            let text = jobs::Text::generate(&cli.plan.folder)?;
+            let text = mapreduce::Text::generate(&cli.plan.folder)?;
             rows::run(background::measure(binary.as_deref(), &text, &cli.plan)).await
         }
         Task::Layouts { binary } => rows::run(layouts::measure(binary.as_deref(), &cli.plan)).await,

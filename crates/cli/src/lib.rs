@@ -29,11 +29,11 @@ mod history;
 mod import;
 mod increment;
 mod input_lines;
-mod job;
 mod keyspace;
 mod lease;
 mod left_out;
 mod lock;
+mod mapreduce;
 mod message;
 pub mod output;
 mod password;
@@ -118,7 +118,7 @@ pub enum Command {
     /// Reads and watches at the deleted revisions fail afterwards.
     Compact(history::CompactArgs),
     /// Run and manage MapReduce jobs
-    Job(job::JobArgs),
+    Job(mapreduce::MapReduceArgs),
     /// Manage keyspaces
     Keyspace(keyspace::KeyspaceArgs),
     /// Show cluster status and manage its members

@@ -94,7 +94,7 @@ impl Component {
                 Self::Leaderless => atoll_sim::leaderless::run_leaderless(*seed, None).err(),
                 Self::Cache => atoll_sim::cache::run_cache(*seed, None).err(),
                 Self::Catalog => atoll_sim::catalog::run_catalog(*seed, None).err(),
-                Self::Jobs => atoll_sim::jobs::run_job(*seed, None).err(),
+                Self::Jobs => atoll_sim::mapreduce::run_job(*seed, None).err(),
                 Self::Quotas => atoll_sim::quotas::run_quotas(*seed, None).err(),
                 Self::Subjects => atoll_sim::subjects::run_subjects(*seed, None).err(),
                 Self::Transactions => atoll_sim::transactions::run_transactions(*seed, None).err(),

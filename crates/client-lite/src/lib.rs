@@ -52,9 +52,9 @@ pub mod backup;
 mod barrier;
 mod cached;
 mod client;
-mod job;
 mod kv;
 mod locks;
+mod mapreduce;
 mod rpc;
 mod stream;
 mod subjects;
@@ -113,8 +113,8 @@ pub use atoll_cluster::catalog::balance::{
 pub use atoll_cluster::catalog::quota::Quota;
 pub use atoll_cluster::catalog::region::{Region, RegionPolicy};
 pub use atoll_cluster::catalog::{KeyspaceRecord, NodeRecord};
-pub use atoll_cluster::job::{JobId, JobState, Phase, ResultLocation, Task};
 pub use atoll_cluster::leaderless::Copies;
+pub use atoll_cluster::mapreduce::{MapReduceId, MapReduceState, Phase, ResultLocation, Task};
 pub use atoll_cluster::placement::{Placement, PlacementProblem};
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
@@ -133,7 +133,6 @@ pub use barrier::{Barrier, Latch};
 pub use bytes::Bytes;
 pub use cached::{CacheBuilder, CacheStats, Cached};
 pub use client::{Client, ClientBuilder};
-pub use job::{ATTEMPTS_MAX, JobHandle, JobResults, Jobs, JobsFeed};
 pub use kv::batch::{Batch, BatchResponse};
 #[doc(hidden)]
 pub use kv::keyspace::is_internal;
@@ -153,6 +152,7 @@ pub use locks::{
     Candidacy, Election, EtcdLock, EtcdLocks, HeldLock, Leader, Lease, LeaseState, Leases, Lock,
     Observation, Semaphore, TryAcquireResult,
 };
+pub use mapreduce::{ATTEMPTS_MAX, MapReduce, MapReduceFeed, MapReduceHandle, MapReduceResults};
 pub use rpc::bulk::wait_for_rate_quotas;
 pub use rpc::keys::Keys;
 pub use stream::{

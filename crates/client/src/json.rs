@@ -6,7 +6,7 @@ use atoll_client_lite::{
     Timing,
 };
 use atoll_cluster::catalog::region::Region;
-use atoll_cluster::job::{JobId, JobState};
+use atoll_cluster::mapreduce::{MapReduceId, MapReduceState};
 use atoll_cluster::placement::Placement;
 use atoll_cluster::usage::{ClusterUsage, NodeCatchUp};
 use atoll_cluster::{Catalog, ReplicaStatus};
@@ -215,7 +215,7 @@ fn replica_json(r: &ReplicaStatus, lag: Option<u64>) -> Value {
 
 /// Describes a job as `atoll job list --output json` and the console show it.
 #[must_use]
-pub fn job_json(id: JobId, job: &JobState) -> Value {
+pub fn job_json(id: MapReduceId, job: &MapReduceState) -> Value {
     let (maps, reduces) = (job.map_progress(), job.reduce_progress());
     let counters = job.counters().into_iter().map(|(name, total)| (name, Value::from(total)));
     json!({

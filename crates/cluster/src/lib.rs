@@ -11,7 +11,7 @@
 //! - [`report`]: what nodes tell the balancer about their replicas.
 //! - [`usage`]: the bytes and the load of shards and nodes.
 //! - [`scrub`]: how replicas are compared and repaired.
-//! - [`job`]: MapReduce jobs, as records and as steps of nodes.
+//! - [`mapreduce`]: runs of MapReduce, as records and as steps of nodes.
 //! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
 //! - [`txn`]: transactions over several shards.
 //! - [`barrier`], [`pause`], [`snapshot`]: several shards at one moment, for scans and for backups.
@@ -27,12 +27,12 @@ pub mod catalog;
 pub mod copysets;
 pub mod description;
 pub mod descriptor;
-pub mod job;
 mod key_ranges;
 pub mod knobs;
 mod lane_address;
 pub mod leaderless;
 pub mod lease_walk;
+pub mod mapreduce;
 pub mod pause;
 pub mod placement;
 pub mod plan;

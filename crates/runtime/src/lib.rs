@@ -4,7 +4,7 @@
 //!
 //! | module | what it is |
 //! |---|---|
-//! | [`job`] | runs the tasks of MapReduce jobs |
+//! | [`mapreduce`] | runs the tasks of MapReduce jobs |
 //! | [`driver`] | the threads of the lanes and the log, the data folder, links to peers |
 //! | [`diagnostics`] | records of requests, clients and events, for operators |
 //! | [`shares`] | the budgets for memory, watches and waiting calls, which users share |
@@ -16,7 +16,7 @@ pub mod diagnostics;
 pub mod driver;
 pub mod fnv;
 pub mod jetstream_code;
-pub mod job;
+pub mod mapreduce;
 pub mod mutex;
 pub mod restart;
 pub mod shares;

@@ -68,7 +68,7 @@ pub(crate) fn fit(config: &mut NodeConfig, bytes: u64) -> anyhow::Result<()> {
     // The largest input of a task falls with the square of its memory, so the slots give way first.
     let job_memory = lower("job_memory", config.job_memory as u64, bytes / 4);
     config.job_memory = job_memory as usize;
-    let slots = atoll_runtime::job::slots(config) as u64;
+    let slots = atoll_runtime::mapreduce::slots(config) as u64;
     config.job_slots = lower("job_slots", slots, (bytes / 4 / job_memory).max(1)) as usize;
     config.texts = texts;
     Ok(())
@@ -77,7 +77,7 @@ pub(crate) fn fit(config: &mut NodeConfig, bytes: u64) -> anyhow::Result<()> {
 /// Compares the sum of the settings with `bytes` of memory.
 pub(crate) fn check(config: &NodeConfig, bytes: u64) -> Finding {
     let buffers =
-        config.request_memory_bytes + atoll_runtime::job::slots(config) * config.job_memory;
+        config.request_memory_bytes + atoll_runtime::mapreduce::slots(config) * config.job_memory;
     let needed = config.engine_cache_bytes + 3 * config.engine_write_buffer_bytes + buffers as u64;
     let text = format!("the settings allow {} MiB, the node has {} MiB", needed >> 20, bytes >> 20);
     if needed <= bytes {

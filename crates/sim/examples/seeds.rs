@@ -8,7 +8,7 @@
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::check::Violation;
 use atoll_sim::{Extra, FaultKind, Options, Outcome, Script, ShellBug, run};
-use atoll_sim::{cache, catalog, jobs, quotas, subjects, transactions};
+use atoll_sim::{cache, catalog, mapreduce, quotas, subjects, transactions};
 
 /// The server's allocator.
 #[global_allocator]
@@ -101,7 +101,7 @@ fn model(name: &str) -> fn(&Options) -> Outcome {
     match name {
         "cache" => |it| outcome(it, cache::run_cache(it.seed, None).err()),
         "catalog" => |it| outcome(it, catalog::run_catalog(it.seed, it.injected_bug).err()),
-        "jobs" => |it| outcome(it, jobs::run_job(it.seed, None).err()),
+        "jobs" => |it| outcome(it, mapreduce::run_job(it.seed, None).err()),
         "quotas" => |it| outcome(it, quotas::run_quotas(it.seed, it.injected_bug).err()),
         "subjects" => |it| outcome(it, subjects::run_subjects(it.seed, None).err()),
         "transactions" => |it| outcome(it, transactions::run_transactions(it.seed, None).err()),

@@ -63,7 +63,7 @@ mod world;
 pub use atoll_raft_steps as raft_steps;
 pub use extra::Extra;
 pub use faults::FaultKind;
-pub use models::{cache, catalog, jobs, quotas, subjects, transactions};
+pub use models::{cache, catalog, mapreduce, quotas, subjects, transactions};
 pub use options::Options;
 pub use run::{Outcome, draw, run};
 pub use script::Script;

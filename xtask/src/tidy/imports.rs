@@ -13,9 +13,9 @@ const CYCLE_FILES_MAX: usize = 3;
 /// Top-level modules, as in `docs/ARCHITECTURE.md`. Each imports only those before it, and the first
 /// one imports nothing else of its crate.
 const ORDER: &[(&str, &str)] = &[
-    ("atoll_client_lite", "rpc kv locks stream txn subjects work admin job backup"),
+    ("atoll_client_lite", "rpc kv locks stream txn subjects work admin mapreduce backup"),
     ("atoll_node", "config health records strict leaderless lane offline"),
-    ("atoll_runtime", "fnv config shares diagnostics driver job"),
+    ("atoll_runtime", "fnv config shares diagnostics driver mapreduce"),
     ("atoll_service", "systemd tasks gateway instance serve dev"),
 ];
 

@@ -13,7 +13,7 @@ use super::region::{Region, list};
 use super::{Catalog, KeyspaceRecord, copies};
 use crate::descriptor::Descriptor;
 use crate::plan::{can_split, dropped, validate_name};
-use crate::{auth, job};
+use crate::{auth, mapreduce};
 
 /// Every record's key begins with one of these.
 const PREFIXES: [&str; 9] = [
@@ -348,7 +348,7 @@ fn check_keyspace([before, after]: [&Catalog; 2], record: &KeyspaceRecord) -> Ch
     let is_new = id.0 >= next_ids(before).0;
     let is_internal = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
         || after.partitioned.in_keyspace(*id).is_some_and(|it| it.keyspace_name() == *name)
-        || name == job::KEYSPACE && !protocol.is_hashed() && shards().count() == 1;
+        || name == mapreduce::KEYSPACE && !protocol.is_hashed() && shards().count() == 1;
     let why = if name.starts_with("atoll.") && !(is_new && is_internal) {
         // Backups leave such keyspaces out.
         "names that begin with \"atoll.\" are reserved"

@@ -8,7 +8,7 @@ use atoll_api::{KeyEnd, KeyValue, Op, RangeQuery, TxnOp};
 use atoll_base::{Code, Failure, LogIndex, Retry, ShardId};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
 use atoll_cluster::plan::in_sync;
-use atoll_cluster::{Catalog, job};
+use atoll_cluster::{Catalog, mapreduce};
 use atoll_state_machine::StateMachine;
 use atoll_storage::Engine;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ impl Replica {
         turn.check_format_is_current()?;
         match self.shard() {
             ShardId::SYSTEM => check_form(op).and_then(|()| self.check_not_repeated(op)),
-            _ if turn.jobs_keyspace == Some(self.descriptor.keyspace) => job::check_write(op),
+            _ if turn.jobs_keyspace == Some(self.descriptor.keyspace) => mapreduce::check_write(op),
             _ => Ok(()),
         }
     }

@@ -213,7 +213,8 @@ impl CatalogView {
         }
         let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);
         state.in_sync_sent = state.catalog.clone();
-        let jobs = state.catalog.keyspace(atoll_cluster::job::KEYSPACE).map(|at| at.record.id);
+        let jobs =
+            state.catalog.keyspace(atoll_cluster::mapreduce::KEYSPACE).map(|at| at.record.id);
         // These inputs are sent under the lock, so that older ones can't follow them.
         if state.summary_sent.replace((format, jobs)) != Some((format, jobs)) {
             lanes.broadcast(|| Input::CatalogSummary { format, jobs });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_client::{Job, Keys, Task};
 
 use crate::harness::{Cluster, command, done, not_checked};
-use crate::jobs::{after_gate, open_gate, reaches};
+use crate::mapreduce::{after_gate, open_gate, reaches};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

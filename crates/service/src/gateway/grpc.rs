@@ -17,7 +17,7 @@ use atoll_gateway_atoll::Services;
 use atoll_gateway_etcd::Etcd;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::driver::{InProcessEndpoint, NodeContext};
-use atoll_runtime::job::results_folder;
+use atoll_runtime::mapreduce::results_folder;
 use atoll_runtime::shares::GATEWAY_CALLS_MAX;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};

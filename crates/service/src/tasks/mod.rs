@@ -18,7 +18,7 @@ use atoll_client::Client;
 use atoll_runtime::config::NodeConfig;
 use atoll_runtime::diagnostics::Background;
 use atoll_runtime::driver::{NodeContext, balance, follow_quotas, write_in_sync};
-use atoll_runtime::job;
+use atoll_runtime::mapreduce;
 use atoll_runtime::spawn::{Scope, spawn_in};
 use tokio::task::JoinSet;
 
@@ -37,7 +37,7 @@ impl Tasks {
         tasks.spawn("the writer of in-sync records", write_in_sync(config(), ctx(), client()));
         tasks.spawn("the stream feed task", ctx().subjects.clone().feed_streams(client()));
         tasks.spawn("the completion of streams", unfinished_streams::run(ctx(), client()));
-        tasks.spawn("the job worker", job::run(config(), ctx(), client()));
+        tasks.spawn("the job worker", mapreduce::run(config(), ctx(), client()));
         tasks.spawn("the scrub", scrub::run(config(), ctx(), client()));
         tasks.spawn("scheduled backups", backups::run(config(), ctx(), client()));
         tasks.spawn("automatic compaction", auto_compaction::run(config(), ctx()));

@@ -3,8 +3,8 @@
 
 pub mod cache;
 pub mod catalog;
-pub mod jobs;
 mod keys;
+pub mod mapreduce;
 pub mod quotas;
 mod requests;
 mod shard;

@@ -1,9 +1,9 @@
 //! A node fails after its map task is done, and takes the task's output with it.
 
-use super::job_stage::{JobStage, STORE};
+use super::mapreduce_stage::{MapReduceStage, STORE};
 use super::scene::{Excerpt, Safeguard, Scene};
 use super::step::{Run, Stage, Step};
-use crate::models::jobs::JobBug;
+use crate::models::mapreduce::MapReduceBug;
 
 pub(super) const SCENE: Scene = Scene {
     name: "lost-map-task",
@@ -12,7 +12,7 @@ pub(super) const SCENE: Scene = Scene {
                 instead of going on without it. This run has Atoll's scheduler and a model of \
                 the workers, which do not report the loss if you remove the safeguard.",
     code: Excerpt {
-        path: "crates/cluster/src/job/plan.rs",
+        path: "crates/cluster/src/mapreduce/plan.rs",
         first: "/// Records how the attempt with claim `number` ended",
         last: "Outcome::Cancelled => release(),",
         decides: "Outcome::InputLost(attempt) => redo(",
@@ -23,7 +23,7 @@ pub(super) const SCENE: Scene = Scene {
 };
 
 fn script(safeguard: Safeguard) -> Run {
-    let mut stage = JobStage::new(safeguard.bug(JobBug::LostInputIgnored));
+    let mut stage = MapReduceStage::new(safeguard.bug(MapReduceBug::LostInputIgnored));
     stage.claim(1);
     stage.claim(2);
     stage.step(

@@ -6,7 +6,7 @@
 //! picture can contradict its caption. The verdict is that of the simulator's checkers.
 //!
 //! A script runs on one of three stages: `raft_stage` has one Raft group and controls each message,
-//! `cluster_stage` has whole nodes, and `job_stage` has the model of jobs.
+//! `cluster_stage` has whole nodes, and `mapreduce_stage` has the model of jobs.
 
 mod cluster_stage;
 mod conflict;
@@ -14,9 +14,9 @@ mod election;
 mod failover;
 mod fenced_lock;
 mod figure_8;
-mod job_stage;
 mod json;
 mod lost_map_task;
+mod mapreduce_stage;
 mod peer_words;
 mod raft_stage;
 mod read_repair;

@@ -3,7 +3,7 @@
 use atoll_base::Code;
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::catalog::region::{Region, RegionPolicy};
-use atoll_cluster::job::JobRegions;
+use atoll_cluster::mapreduce::MapReduceRegions;
 use atoll_cluster::placement::Placement;
 use atoll_cluster::plan::region::{create_keyspace, place, set_region, set_replicas};
 
@@ -363,16 +363,16 @@ fn jobs_and_replacements_inherit_only() {
         model.create_in(name, 1, text);
     }
     let catalog = &model.catalog;
-    let job = JobRegions::of(catalog, ["a", "d", "b"]).unwrap();
+    let job = MapReduceRegions::of(catalog, ["a", "d", "b"]).unwrap();
     assert_eq!(job.policy, policy("only=eu"));
     let is_blocked = |id| job.obstacle(catalog.balance().region(NodeId(id))).is_some();
     assert_eq!([1, 4].map(is_blocked), [false, true]);
-    assert_eq!(JobRegions::default().or_of(catalog, ["a", "b"]).unwrap(), job);
-    assert!(JobRegions::default().or_of(catalog, ["a", "gone"]).is_err());
+    assert_eq!(MapReduceRegions::default().or_of(catalog, ["a", "b"]).unwrap(), job);
+    assert!(MapReduceRegions::default().or_of(catalog, ["a", "gone"]).is_err());
     assert_eq!(job.clone().or_of(catalog, ["gone"]).unwrap(), job);
     assert!(job.withheld(catalog).is_some());
-    assert_eq!(JobRegions::of(catalog, ["d"]).unwrap().withheld(catalog), None);
-    assert!(JobRegions::of(catalog, ["b", "c"]).unwrap_err().message.contains("only in us"));
+    assert_eq!(MapReduceRegions::of(catalog, ["d"]).unwrap().withheld(catalog), None);
+    assert!(MapReduceRegions::of(catalog, ["b", "c"]).unwrap_err().message.contains("only in us"));
     let replace = |new: &str| plan::rename_keyspaces(catalog, &[(new.to_owned(), "a".to_owned())]);
     assert_eq!(["b", "c", "d"].map(|new| replace(new).is_ok()), [false, true, false]);
 }

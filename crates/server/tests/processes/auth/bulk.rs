@@ -4,7 +4,7 @@ use atoll_client::{AuthMode, Code, Job, Keys, Revision};
 
 use super::{LONG, PASSWORD, enable, expect, log_in};
 use crate::harness::{Cluster, within};
-use crate::jobs::{after_gate, open_gate, reaches};
+use crate::mapreduce::{after_gate, open_gate, reaches};
 
 const ROOT: &str = "--user=root --password-file=pw --timeout=60";
 const APP: &str = "--user=app --password-file=pw --timeout=60";

@@ -3,8 +3,8 @@
 
 use atoll_api::stream_home;
 use atoll_client::{
-    Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, KeyspaceUsage, Prefixes, Secret, Stream,
-    diagnostics,
+    Action, Client, Code, KeyEnd, Keys, Keyspace, KeyspaceUsage, MapReduce, Prefixes, Secret,
+    Stream, diagnostics,
 };
 use atoll_cluster::quota::Readable;
 use atoll_gateway::access::Login;
@@ -134,7 +134,7 @@ impl ConsoleUser {
         Ok(self.client.prefixes_within(&readable, keyspace, prefix).await?)
     }
 
-    pub(super) fn jobs(&self) -> Result<Jobs, ApiError> {
+    pub(super) fn jobs(&self) -> Result<MapReduce, ApiError> {
         if let Some(login) = &self.login {
             login.check_root(CALL)?;
         }
