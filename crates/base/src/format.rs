@@ -52,7 +52,8 @@ impl ClusterFormat {
         }
         let text = format!(
             "the cluster has format {self}, and this version of Atoll needs format {} or later: \
-             upgrade the cluster, or use the version that its nodes run",
+             upgrade the cluster, or use the version that its nodes run. An upgrade with \
+             --upgrade-data takes effect when a majority of the nodes runs",
             Self::OLDEST
         );
         Err(Failure::new(Code::Unsupported, text))

@@ -138,7 +138,11 @@ impl Access {
     pub fn auth(&self) -> Result<Arc<Auth>, Failure> {
         let view = self.ctx.catalog.auth.borrow();
         if !self.floor.admits(view.as_deref()) {
-            let text = format!("node {} has no catalog yet, or an outdated one", self.ctx.node);
+            let text = format!(
+                "node {} has no catalog yet, or an outdated one: a new cluster needs all of its \
+                 initial members, and later a majority",
+                self.ctx.node
+            );
             return Err(Failure::new(Code::NoLeader, text));
         }
         Ok(view.as_ref().unwrap_or(&self.no_users).clone())

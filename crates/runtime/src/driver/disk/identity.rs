@@ -92,7 +92,8 @@ pub enum FolderError {
         "data folder {path} has format {found}, and this build links only to nodes of format \
          {oldest} or later. Either upgrade the running cluster to 0.5.0 first, and run atoll \
          cluster upgrade. Or stop all nodes, and start each with --upgrade-data; earlier versions \
-         can then no longer open its folder",
+         can then no longer open its folder. If the other nodes are upgraded already, only this \
+         one needs the flag",
         oldest = ClusterFormat::OLDEST
     )]
     OldFormat { path: PathBuf, found: ClusterFormat },
