@@ -38,9 +38,22 @@ impl Running {
         number: u64,
         turn: &TurnContext,
     ) -> bool {
-        self.has_enough(caller, caller.copies, turn, |voters, count| {
+        let have_stored = |voters: &[NodeId], count| {
             self.group.copies_among(voters, self.group.id(), number) >= count
-        })
+        };
+        // A voter that is rebuilt does not ask a removed replica, so a majority is not enough then.
+        if !self.is_voter() {
+            let voters = &self.group.members().voters;
+            return self.is_handing_over(caller, turn) && have_stored(voters, voters.len());
+        }
+        self.has_enough(caller, caller.copies, turn, have_stored)
+    }
+
+    /// Whether a write can still complete although this replica has lost its vote since it took it.
+    /// The voters of a region were chosen with this replica among them, so a local write can't.
+    pub(super) fn is_handing_over(&self, caller: &Caller, turn: &TurnContext) -> bool {
+        let voters = &self.group.members().voters;
+        caller.among.is_none() && voters.iter().all(|it| self.group.is_reachable(*it, turn.now))
     }
 
     /// Whether the request may go on, which needs `wanted` copies unless its caller accepts fewer

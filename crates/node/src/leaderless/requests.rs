@@ -227,8 +227,10 @@ impl Running {
     ) -> Result<(), Failure> {
         let shard = self.shard;
         let is_late = caller.request.deadline <= turn.now;
+        let is_handing_over =
+            || matches!(stage, Stage::Written { .. }) && self.is_handing_over(caller, turn);
         let checked = match stage {
-            _ if !self.is_voter() => Err(self.refusal()),
+            _ if !self.is_voter() && !is_handing_over() => Err(self.refusal()),
             Stage::Session(.., until) if is_late || *until <= turn.now => {
                 let text = format!(
                     "the replica of shard {shard} on node {} lacks writes that this session or \

@@ -9,7 +9,8 @@
 //! is synced. Where the epoch before is not known to be stable, all voters must confirm.
 //!
 //! * **LEADERLESS-7** A synced replica has every quorum write of earlier epochs. Only synced voters
-//!   complete quorum requests, and they count only peers in their own epoch.
+//!   complete quorum requests, and they count only peers in their own epoch. The exception is a
+//!   write whose origin has lost its vote since, which needs all voters.
 //! * **LEADERLESS-8** A replica that lost updates counts for no read until all other voters have
 //!   confirmed its round: among them is the origin of each write that counted it. One that
 //!   restarted counts for none until it has applied its log again.
