@@ -11,8 +11,8 @@ use atoll_api::pull_op::{
 };
 use atoll_api::stream_op::{JOB_NAME_HEADER, PUBLISH_BYTES_MAX};
 use atoll_api::{
-    Command, ConsumerInfo, DeliveryId, JoinOp, LeaseOp, LoadData, LoadOp, NewMessage, Op, PutOp,
-    Reply, Retention, StreamOp, StreamOptions, Token, Worker,
+    Command, ConsumerInfo, DeliveryId, JoinOp, LeaseOp, LoadData, LoadOp, MarkOp, NewMessage, Op,
+    OwnedGrant, Owner, PutOp, Reply, Retention, StreamOp, StreamOptions, Token, Worker,
 };
 use atoll_base::{ClusterFormat, Code, Epoch, LeaseId, Retry, Revision};
 use atoll_state_machine::MachineLimits;
@@ -300,4 +300,17 @@ fn format_6_does_not_know_the_load_of_postponed_jobs() {
     let text =
         "load of stream s refused: decode pull load failed: value 15 at offset 0 is not known";
     assert_eq!((failure.code, &*failure.message), (Code::InvalidArgument, text));
+}
+
+#[test]
+fn command_of_format_4_gives_an_older_shard_its_rules() {
+    let owner = Owner { user: "a".into(), host: String::new(), has_share: true };
+    let grant = LeaseOp::Grant { id: None, ttl_ms: 5000, lock_delay_ms: 0 };
+    let sweep = Op::Marks(MarkOp::Sweep { from: "".into() });
+    for op in [Op::OwnedGrant(Box::new(OwnedGrant { grant, owner })), sweep] {
+        let mut replica = replica(3, MachineLimits::default());
+        assert!(replica.state_machine.rules_to_propose(ClusterFormat(4)).is_some());
+        replica.succeed(1000, op);
+        assert_eq!(replica.state_machine.rules_to_propose(ClusterFormat(4)), None);
+    }
 }
