@@ -52,7 +52,8 @@ async function checkFormat(connection: Connection, signal: AbortSignal | undefin
   if (format >= FORMAT_MIN) return;
   const message =
     `the cluster has format ${format}, and this version of Atoll needs format ${FORMAT_MIN} or later: ` +
-    "upgrade the cluster, or use the version that its nodes run";
+    "upgrade the cluster, or use the version that its nodes run. " +
+    "An upgrade with --upgrade-data takes effect when a majority of the nodes runs";
   throw AtollError.from({ code: "unsupported", message });
 }
 
