@@ -135,6 +135,20 @@ groups:
         annotations:
           summary: "The stream {{ $labels.stream }} of {{ $labels.keyspace }} has jobs, but a consumer finishes none"
           description: atoll doctor names the consumer. Check that its workers run and do not hang.
+      - alert: AtollQueueBehind
+        expr: max by (keyspace, stream, consumer) (atoll_stream_oldest_due_seconds unless atoll_stream_paused == 1) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of {{ $labels.stream }} in {{ $labels.keyspace }} has waited for {{ $labels.consumer }} for over an hour"
+          description: The workers do not keep up. Add workers, or raise their concurrency or the consumer's limits.
+      - alert: AtollJobRunsLong
+        expr: max by (keyspace, stream, consumer) (atoll_stream_oldest_held_seconds) > 3600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of {{ $labels.stream }} in {{ $labels.keyspace }} has run for over an hour"
+          description: atoll stream jobs --state in_progress shows it. If it hangs, run atoll stream cancel --force.
       - alert: AtollDeadLettersGrow
         expr: max by (keyspace, stream) (atoll_stream_dead_letters) > min by (keyspace, stream) (min_over_time(atoll_stream_dead_letters[1h]))
         for: 1m

@@ -35,6 +35,7 @@ mod expiry;
 pub mod history_op;
 pub mod increment;
 mod increment_result;
+pub mod job_headers;
 pub mod lease_op;
 pub mod load_op;
 mod lock_codec;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::message::NewMessage;
 use crate::queued_job::{JobOutcome, QueuedJob, QueuedJobId, QueuedJobState};
+use crate::stream_op::DeliveryId;
 
 /// A command on jobs. It applies to all consumers of the stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,6 +97,25 @@ pub struct FoundJobs {
     pub resume: Option<u64>,
 }
 
+/// Names the job that a query finds. Since format 8.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum FindJob {
+    /// The job at this offset.
+    At(u64),
+    /// The last job with this name.
+    Named(Bytes),
+}
+
+/// The response to a [`FindJob`].
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct FoundJob {
+    /// The job without its body, unless all consumers have finished it. Its state is that at the
+    /// first consumer that has opened it.
+    pub job: Option<QueuedJob>,
+    /// Its deliveries that workers have.
+    pub deliveries: Vec<DeliveryId>,
+}
+
 /// The last error of a job, in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SavedError {
@@ -135,6 +155,8 @@ codec! { enum QueueReply { 1 => Changed(outcome), 2 => Purged { count, rest } } 
 codec! { struct JobsQuery { consumer, from, select } }
 codec! { enum SelectJobs { 1 => List(state, limit), 2 => Count, 3 => CountDead } }
 codec! { struct FoundJobs { jobs, counts, resume } }
+codec! { enum FindJob { 1 => At(offset), 2 => Named(name) } }
+codec! { struct FoundJob { job, deliveries } }
 codec! { struct SavedError { offset, text } }
 codec! { struct SavedPostponement { offset, due } }
 
@@ -198,5 +220,7 @@ mod tests {
         atoll_fuzz::check(|bytes| QueueOp::decode(&mut Reader::new(bytes)));
         atoll_fuzz::check(|bytes| JobsQuery::decode(&mut Reader::new(bytes)));
         atoll_fuzz::check(|bytes| FoundJobs::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| FindJob::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| FoundJob::decode(&mut Reader::new(bytes)));
     }
 }

@@ -11,6 +11,8 @@ use crate::stream_id::StreamId;
 
 /// Bytes of a job's last error. A longer text is cut at the end of a character.
 pub const JOB_ERROR_BYTES_MAX: usize = 1024;
+/// The last error of a job whose worker has crashed.
+pub const CRASH_ERROR: &str = "the worker ended or lost its session while it had the job";
 /// Jobs of one page.
 pub const JOBS_PER_PAGE_MAX: u64 = 1000;
 
@@ -74,6 +76,8 @@ pub struct QueuedJob {
     pub worker: Option<LeaseId>,
     /// The IP address of that worker, if it is known.
     pub worker_host: Option<String>,
+    /// When that worker's program has begun it, in milliseconds since 1970.
+    pub started_at_ms: Option<u64>,
 }
 
 /// Jobs in the order of their ids.
@@ -224,6 +228,7 @@ impl QueuedJob {
             due_at_ms: None,
             worker: None,
             worker_host: None,
+            started_at_ms: None,
         }
     }
 
@@ -286,9 +291,30 @@ impl Field for QueuedJobId {
 codec! { enum QueuedJobState {
     0 => Waiting, 1 => Delayed, 2 => InProgress, 3 => Retrying, 4 => Dead,
 } }
-codec! { struct QueuedJob {
-    id, state, message, failures, last_error, due_at_ms, worker, worker_host,
-} }
+
+// Programs of 0.5.0 refuse further fields, so `started_at_ms` travels beside these.
+impl Field for QueuedJob {
+    fn write_field(&self, w: &mut Writer) {
+        w.field(&self.id).field(&self.state).field(&self.message).field(&self.failures);
+        w.field(&self.last_error).field(&self.due_at_ms);
+        w.field(&self.worker).field(&self.worker_host);
+    }
+
+    fn read_field(r: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+        Ok(Self {
+            id: r.field("id")?,
+            state: r.field("state")?,
+            message: r.field("message")?,
+            failures: r.field("failures")?,
+            last_error: r.field("last_error")?,
+            due_at_ms: r.field("due_at_ms")?,
+            worker: r.field("worker")?,
+            worker_host: r.field("worker_host")?,
+            started_at_ms: None,
+        })
+    }
+}
+
 codec! { enum JobOutcome { 0 => Done(id), 1 => InProgress, 2 => Gone } }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ const JOIN_TRIES: u8 = 4;
 const JOIN_HOLD: u8 = 8;
 const JOIN_REPORTS: u8 = 16;
 const JOIN_MAY_LAPSE: u8 = 32;
+const JOIN_RUNNER: u8 = 64;
 
 codec!(handwritten StreamOptions, NewMessage);
 codec! { struct Message { offset, appended_at, delay_ms, subject, key, body, headers } }
@@ -136,7 +137,8 @@ impl Field for JoinOp {
             | flag(self.tries.is_some(), JOIN_TRIES)
             | flag(self.hold_ms.is_some(), JOIN_HOLD)
             | flag(self.reports, JOIN_REPORTS)
-            | flag(self.may_lapse, JOIN_MAY_LAPSE));
+            | flag(self.may_lapse, JOIN_MAY_LAPSE)
+            | flag(self.is_runner, JOIN_RUNNER));
         w.bytes(&self.stream).bytes(&self.consumer);
         self.worker.encode(w);
         w.varint(self.prefetch);
@@ -146,8 +148,13 @@ impl Field for JoinOp {
     }
 
     fn read_field(r: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
-        let known =
-            JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD | JOIN_REPORTS | JOIN_MAY_LAPSE;
+        let known = JOIN_FROM
+            | JOIN_BY_KEY
+            | JOIN_TRIES
+            | JOIN_HOLD
+            | JOIN_REPORTS
+            | JOIN_MAY_LAPSE
+            | JOIN_RUNNER;
         let flags = r.flags("join flags", known)?;
         let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
         let (worker, prefetch) = (Worker::decode(r)?, r.varint("prefetch")?);
@@ -163,6 +170,7 @@ impl Field for JoinOp {
             hold_ms: number(JOIN_HOLD, "hold")?,
             reports: flags & JOIN_REPORTS != 0,
             may_lapse: flags & JOIN_MAY_LAPSE != 0,
+            is_runner: flags & JOIN_RUNNER != 0,
         })
     }
 }

@@ -19,6 +19,11 @@ pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
 /// Bytes of the messages of one publish.
 pub const PUBLISH_BYTES_MAX: u64 = 1 << 20;
 
+/// Bytes of the name of a stream, a consumer or a job.
+pub const NAME_BYTES_MAX: usize = 256;
+/// Tries per message, unless the worker sets another number.
+pub const TRIES_DEFAULT: u64 = 5;
+
 /// The name suffix of dead-letter streams.
 const DEAD_SUFFIX: &[u8] = b".dead";
 
@@ -122,11 +127,11 @@ pub struct JoinOp {
     /// Whether messages of one key are processed one at a time, in order. Fixed when the consumer
     /// is created.
     pub by_key: bool,
-    /// After how many failures a message goes to the dead-letter stream; 0: never. `None`:
-    /// unchanged, or 5 for a new consumer.
+    /// After how many failures a message of this worker goes to the dead-letter stream; 0: never.
+    /// `None`: 5. Before format 8 it applies to all workers, and `None` leaves it unchanged.
     pub tries: Option<u64>,
-    /// The acknowledgement timeout, milliseconds; 0: none. `None`: unchanged, or 0 for a new
-    /// consumer.
+    /// The acknowledgement timeout, milliseconds; 0 or `None`: none. Before format 8 it is shared
+    /// like `tries`.
     pub hold_ms: Option<u64>,
     /// Whether the worker sends a [`WorkerReport`] about the messages that its program gets.
     /// Otherwise the program counts as having each message from its assignment on. Since format 4.
@@ -134,6 +139,8 @@ pub struct JoinOp {
     /// With `reports`: the worker reserves the deliveries that count against a rate, so they may
     /// lapse while it is silent (STREAM-17). Since format 6.
     pub may_lapse: bool,
+    /// The worker applies `tries` and `hold_ms` itself, and the shard only shows them. Since format 8.
+    pub is_runner: bool,
 }
 
 /// What a worker's program has received. A program gets its deliveries in the order of their tokens.
@@ -185,7 +192,7 @@ pub struct DeliveryId {
 /// A command on streams.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamOp {
-    /// Creates a stream. Nothing happens if it exists with the same options.
+    /// Creates a stream. Nothing happens if it exists with options that match.
     Create {
         /// Its name.
         stream: Bytes,
@@ -550,7 +557,7 @@ pub struct Delivery {
     pub failures: u64,
     /// The message.
     pub message: Message,
-    /// As [`ConsumerInfo::hold_ms`].
+    /// The acknowledgement timeout that the shard applies, milliseconds; 0: none.
     pub hold_ms: u64,
     /// As [`ConsumerInfo::by_key`].
     pub by_key: bool,
@@ -560,6 +567,17 @@ pub struct Delivery {
     pub is_rate_limited: bool,
     /// The [checksum](crate::stream_id::stream_checksum) in the ids of the stream's jobs.
     pub stream_checksum: u32,
+}
+
+/// The deliveries that a worker has, without their messages.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct HeldDeliveries {
+    /// Their tokens, ascending.
+    pub tokens: Vec<Token>,
+    /// The shard knows that the program has got those up to this token.
+    pub started: Token,
+    /// The consumer is paused or above a limit, so the program should begin no more of them.
+    pub is_over_limit: bool,
 }
 
 /// The state of a delivery.
@@ -615,9 +633,9 @@ pub struct ConsumerInfo {
     pub workers: u64,
     /// Whether messages of one key are processed in order.
     pub by_key: bool,
-    /// After how many failures a message goes to the dead-letter stream; 0: never.
+    /// The tries of the worker that has joined last; 0: no limit.
     pub tries: u64,
-    /// The acknowledgement timeout, milliseconds; 0: none.
+    /// The acknowledgement timeout of that worker, milliseconds; 0: none.
     pub hold_ms: u64,
 }
 

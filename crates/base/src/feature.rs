@@ -234,6 +234,15 @@ features! {
         UnreadMessagesKept = "streams that keep unread messages",
         /// A report of progress and a delayed nak count as a pull consumer's last delivery.
         ProgressAsActivity = "progress as a consumer's activity",
+        /// Tries and timeouts belong to each worker, and a runner applies them itself. A delivery
+        /// records when it began, and jobs that wait at a busy worker go before later ones.
+        WorkerOptions = "options of single workers",
+        /// A shard finds one job by its name or offset, which outcomes and joins build on.
+        JobOutcomes = "outcomes, joins and forced cancels of jobs",
+        /// Dead letters may have a maximum age.
+        ExpiringDeadLetters = "dead letters that expire",
+        /// A create accepts a stream whose limits it leaves out, or whose limits have been changed.
+        CreateAfterUpdate = "creates that accept other limits",
     }
 }
 

@@ -247,6 +247,8 @@ bugs! {
     KeyOrderIgnored,
     /// The crash of a worker fails messages that its program has not received.
     WaitingMessageFails,
+    /// A failure is judged by the tries of the worker that has joined last (STREAM-21).
+    TriesOfAnotherWorker,
     /// A paused consumer gets messages (STREAM-15).
     PauseIgnored,
     /// A consumer gets one message more than its limit allows (STREAM-15).

@@ -54,6 +54,9 @@ pub(super) struct CancelArgs {
     /// Remove the waiting job with this name instead
     #[arg(long = "name", id = "job_name", value_name = "NAME", conflicts_with = "job")]
     job_name: Option<OsString>,
+    /// Also if a worker has the job; a runner then tells its handler to stop
+    #[arg(long, conflicts_with = "job_name")]
+    force: bool,
 }
 
 #[derive(Args)]
@@ -134,10 +137,14 @@ impl JobsArgs {
 
 impl CancelArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
-        let Self { at, job, job_name } = self;
+        let Self { at, job, job_name, force } = self;
         let stream = at.stream().await?;
         if let Some(job) = job {
-            let outcome = stream.cancel_job(job).await?;
+            let outcome = if force {
+                stream.force_cancel_job(job).await?
+            } else {
+                stream.cancel_job(job).await?
+            };
             return JobName { at, job }.print(outcome, "is cancelled");
         }
         let encoding = at.text.encoding();
@@ -215,11 +222,13 @@ fn show(jobs: &[QueuedJob], encoding: Encoding) -> Result<(), Problem> {
     if jobs.is_empty() {
         return Ok(());
     }
+    let time = |ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
     let mut rows = table(["job", "name", "failed tries", "next", "worker", "body"]);
     for job in jobs {
-        let due = job.due_at_ms.map(|ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms)));
+        let due = job.due_at_ms.map(time);
         let mut worker = job.worker.map(|it| format!("session {}", it.0)).unwrap_or_default();
         worker.extend(job.worker_host.iter().map(|host| format!(" at {}", inert(host))));
+        worker.extend(job.started_at_ms.map(|ms| format!(" since {}", time(ms))));
         let (body, _) = cell(&job.message.body, encoding);
         rows.add_row([
             job.id.to_string(),
@@ -249,6 +258,7 @@ fn job_json(job: &QueuedJob, encoding: Encoding) -> Value {
         "due_at_ms": job.due_at_ms,
         "worker": job.worker.map(|it| id_json(it.0)),
         "worker_host": job.worker_host,
+        "started_at_ms": job.started_at_ms,
     });
     put_content(&mut object, message, encoding);
     if let Some(name) = message.job_name() {

@@ -79,6 +79,7 @@ pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::consumer_control::{ConsumerControl, ConsumerLimits, DeliveryRate, WaitReason};
 pub use atoll_api::control_op::StreamControls;
 pub use atoll_api::increment::Increment;
+pub use atoll_api::job_headers::{Backoff, Joined};
 pub use atoll_api::queued_job::{
     JOB_ERROR_BYTES_MAX, JOBS_PER_PAGE_MAX, JobOutcome, QueuedJob, QueuedJobCounts, QueuedJobId,
     QueuedJobPage, QueuedJobState,
@@ -160,7 +161,7 @@ pub use stream::{
     SchedulePage, Stream, StreamPosition,
 };
 #[doc(hidden)]
-pub use stream::{WorkInProgress, pull};
+pub use stream::{WorkInProgress, fetch, pull};
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 #[doc(hidden)]
@@ -170,4 +171,6 @@ pub use txn::scan::TransactionScan;
 pub use txn::ticket::{TxnOutcome, TxnTicket};
 pub use txn::transaction::Transaction;
 pub use txn::{Txn, TxnResponse, when};
-pub use work::{HandlerError, NeverRetry, RetryLater, Runner, RunnerBuilder, RunningJob};
+pub use work::{
+    HandlerError, JobState, JobStatus, NeverRetry, RetryLater, Runner, RunnerBuilder, RunningJob,
+};

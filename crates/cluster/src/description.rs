@@ -273,10 +273,10 @@ impl<'a> RequestDescription<'a> {
         };
         match query {
             StreamQuery::Messages(messages) => read("ReadStream", &messages.stream),
-            StreamQuery::Pull { stream, .. } | StreamQuery::Jobs { stream, .. } => {
-                read("ReadStream", stream)
-            }
-            StreamQuery::Deliveries { stream, .. } => {
+            StreamQuery::Pull { stream, .. }
+            | StreamQuery::Jobs { stream, .. }
+            | StreamQuery::Job { stream, .. } => read("ReadStream", stream),
+            StreamQuery::Deliveries { stream, .. } | StreamQuery::Held { stream, .. } => {
                 Self { is_charged: false, ..read("Consume", stream) }
             }
             StreamQuery::Info { stream, .. } | StreamQuery::Controls { stream, .. } => {

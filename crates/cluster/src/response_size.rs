@@ -48,6 +48,8 @@ impl StreamQueryResponse {
             Self::Pull(PullResponse::Subjects { counts, .. }) => {
                 of_items(counts.iter().map(|(subject, _)| subject))
             }
+            Self::Job(found) => found.job.as_ref().map_or(0, |it| it.cost()),
+            Self::Held(held) => 8 * held.tokens.len() as u64,
             Self::Jobs(found) => found.cost(),
             Self::Controls(controls) => controls.cost(),
             Self::Pull(_) | Self::Info(_) | Self::Birth(_) => 0,

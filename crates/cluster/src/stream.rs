@@ -2,7 +2,8 @@
 
 use atoll_api::control_op::{ScheduleRange, StreamControls};
 use atoll_api::pull_query::{PullQuery, PullResponse};
-use atoll_api::queue_op::{FoundJobs, JobsQuery};
+use atoll_api::queue_op::{FindJob, FoundJob, FoundJobs, JobsQuery};
+use atoll_api::stream_op::HeldDeliveries;
 use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
 
@@ -22,6 +23,24 @@ pub enum StreamQuery {
         worker: Worker,
         /// The last token seen; deliveries come in the order of tokens.
         after: Token,
+    },
+    /// The tokens of a worker's deliveries. A node of 0.5.0 takes it for `Deliveries`.
+    Held {
+        /// The stream.
+        stream: Bytes,
+        /// The consumer.
+        consumer: Bytes,
+        /// The worker.
+        worker: Worker,
+        /// Only a node of 0.5.0 reads it.
+        after: Token,
+    },
+    /// One job. Since format 8.
+    Job {
+        /// The stream.
+        stream: Bytes,
+        /// The job.
+        which: FindJob,
     },
     /// The state of the stream and its consumers.
     Info {
@@ -106,6 +125,8 @@ impl StreamQuery {
             | Self::Pull { stream, .. }
             | Self::Controls { stream, .. }
             | Self::Jobs { stream, .. }
+            | Self::Job { stream, .. }
+            | Self::Held { stream, .. }
             | Self::Birth { stream, .. }
             | Self::Info { stream, .. } => Some(stream),
             Self::List | Self::Targets(_) => None,
@@ -122,6 +143,8 @@ impl StreamQuery {
             Self::Info { .. }
             | Self::Controls { .. }
             | Self::Jobs { .. }
+            | Self::Job { .. }
+            | Self::Held { .. }
             | Self::Birth { .. }
             | Self::List
             | Self::Pull { .. }
@@ -148,6 +171,10 @@ pub enum StreamQueryResponse {
     Controls(StreamControls),
     /// Jobs, or their counts.
     Jobs(FoundJobs),
+    /// One job.
+    Job(Box<FoundJob>),
+    /// The tokens of a worker's deliveries.
+    Held(HeldDeliveries),
     /// The birth of a stream.
     Birth(u64),
     /// Names, in order.

@@ -655,6 +655,8 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
         }
         StreamQueryResponse::Jobs(found) => found.cost() as usize,
         StreamQueryResponse::Birth(_) => 0,
+        StreamQueryResponse::Job(found) => found.job.as_ref().map_or(0, |it| it.cost() as usize),
+        StreamQueryResponse::Held(held) => 8 * held.tokens.len(),
         StreamQueryResponse::Controls(controls) => controls.cost() as usize,
         StreamQueryResponse::Pull(response) => response.cost() as usize,
         StreamQueryResponse::Names(names) => {

@@ -6,9 +6,8 @@ mod controls;
 mod deliveries;
 mod fetch;
 mod jobs;
-mod late_reports;
+
 mod subjects;
-mod worker_state;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -33,9 +32,9 @@ use pb::stream_pause_request::End;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
-pub use self::late_reports::LateReports;
 use super::Services;
-use super::request::{invalid, keyspace_of, refused};
+use super::request::{invalid, keyspace_of, refused, time_to_serve};
+pub use atoll_client::fetch::LateReports;
 
 /// The usual size of a full page of messages.
 const PAGE_BYTES: usize = 1 << 20;
@@ -46,6 +45,9 @@ const TTL: Duration = Duration::from_secs(15);
 const TTL_MIN: Duration = Duration::from_secs(2);
 /// A connection whose client is gone stays open for as long as the TTL of its workers.
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The longest wait of one call for the status of a job to change.
+const STATUS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn stopping() -> Status {
     let text = "this node is stopping, retry on another one";
@@ -359,7 +361,11 @@ impl streams_server::Streams for Services {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let id = self.id_for(wire.id.take().map(jobs::command_id), &wire);
         let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
-        let outcome = stream.cancel_job(wire.job.parse().map_err(refused)?).await;
+        let job = wire.job.parse().map_err(refused)?;
+        let outcome = match wire.force {
+            true => stream.force_cancel_job(job).await,
+            false => stream.cancel_job(job).await,
+        };
         outcome.map(jobs::encode_outcome).map(Response::new).map_err(refused)
     }
 
@@ -384,6 +390,31 @@ impl streams_server::Streams for Services {
         let stream = keyspace.with_stream_command_id(id).stream(wire.stream);
         let outcome = stream.cancel_named_job(wire.name).await;
         outcome.map(jobs::encode_outcome).map(Response::new).map_err(refused)
+    }
+
+    async fn get_job_status(
+        &self,
+        request: Request<pb::StreamGetJobStatusRequest>,
+    ) -> RpcResult<pb::StreamGetJobStatusResponse> {
+        let wait_max = time_to_serve(&request).unwrap_or(STATUS_WAIT_MAX).min(STATUS_WAIT_MAX);
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let (stream, wait) =
+            (keyspace.stream(wire.stream), Duration::from_millis(wire.wait_ms).min(wait_max));
+        let status = tokio::select! {
+            status = Box::pin(stream.wait_for_job_status(&wire.name, &wire.known, wait)) => status,
+            () = atoll_gateway::deadline::stopped(self.stop.clone()) => return Err(stopping()),
+        };
+        let status = status.map_err(refused)?.map(jobs::encode_status);
+        Ok(Response::new(pb::StreamGetJobStatusResponse { status }))
+    }
+
+    async fn publish_join(
+        &self,
+        request: Request<pb::StreamPublishJoinRequest>,
+    ) -> RpcResult<pb::StreamPublishJoinResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let duplicate = Box::pin(jobs::publish_join(&keyspace, wire)).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamPublishJoinResponse { duplicate }))
     }
 
     async fn run_job_now(
@@ -485,10 +516,7 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamLeaveRequest>,
     ) -> RpcResult<pb::StreamLeaveResponse> {
-        let login = login_of(&request)?;
-        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
-        let stream = keyspace.stream(wire.stream);
-        fetch::leave(&login, &stream, &wire.consumer, &wire.worker).await.map_err(refused)?;
+        fetch::leave(self, request).await?;
         Ok(Response::new(pb::StreamLeaveResponse {}))
     }
 
@@ -585,6 +613,12 @@ fn check_join(join: &pb::StreamJoin) -> Result<(), Failure> {
 
 async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
     check_join(&join)?;
+    if join.runner || join.backoff.is_some() {
+        return Err(Failure::new(
+            Code::InvalidArgument,
+            "join refused: runner and backoff are for Fetch",
+        ));
+    }
     let ttl = ttl_of(&join);
     let mut consumer = keyspace.stream(join.stream).consumer(join.consumer).ttl(ttl);
     consumer = consumer.from_position(position(&join.position)?).prefetch(match join.prefetch {

@@ -185,6 +185,7 @@ impl StreamOp {
                 lease: Some(join.worker.lease),
                 attaches_to_lease: true,
                 extension: match join.may_lapse {
+                    _ if join.is_runner => Some(Feature::WorkerOptions),
                     true => Some(Feature::LapsedDeliveries),
                     false => join.reports.then_some(Feature::Format4),
                 },

@@ -35,16 +35,16 @@ struct Ack {
 
 /// The queue of an [`AckTask`].
 #[derive(Clone)]
-pub(super) struct AckQueue(mpsc::Sender<Ack>);
+pub(crate) struct AckQueue(mpsc::Sender<Ack>);
 
 /// The task that sends a worker's acknowledgements.
-pub(super) struct AckTask {
+pub(crate) struct AckTask {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl AckQueue {
-    pub(super) async fn ack(&self, stream: &Stream, delivery: DeliveryId) -> Result<(), Failure> {
+    pub(crate) async fn ack(&self, stream: &Stream, delivery: DeliveryId) -> Result<(), Failure> {
         let (sender, result) = oneshot::channel();
         let keyspace = stream.keyspace.bound_id;
         if let Err(refused) = self.0.try_send(Ack { keyspace, delivery, sender }) {
@@ -64,13 +64,13 @@ impl AckQueue {
 }
 
 impl AckTask {
-    pub(super) fn spawn(stream: Stream) -> (Self, AckQueue) {
+    pub(crate) fn spawn(stream: Stream) -> (Self, AckQueue) {
         let ((sender, queue), (stop, stopped)) = (mpsc::channel(QUEUE_MAX), oneshot::channel());
         (Self { stop, task: tokio::spawn(run(stream, queue, stopped)) }, AckQueue(sender))
     }
 
     /// Waits for the queued acknowledgements, which would fail after the worker has left.
-    pub(super) async fn finish(self) {
+    pub(crate) async fn finish(self) {
         drop(self.stop);
         let _ = timeout(FINISH_TIMEOUT, self.task).await;
     }

@@ -40,7 +40,7 @@ use crate::rpc::call::unexpected;
 /// The default limit of unacknowledged messages per worker.
 const PREFETCH: u64 = 16;
 /// The most unacknowledged messages that a shard allows a worker.
-pub(crate) const PREFETCH_MAX: u64 = 1024;
+pub(super) const PREFETCH_MAX: u64 = 1024;
 
 /// Configures a [`Consumer`].
 #[derive(Clone)]
@@ -57,12 +57,7 @@ pub struct ConsumerBuilder {
     tries: Option<u64>,
     hold: Option<Duration>,
     ttl: Duration,
-    /// Is told of the failures that the worker outlives. Such a worker also joins again as soon as
-    /// its session is lost by its own clock.
-    pub(crate) on_outage: Option<OnOutage>,
 }
-
-pub(crate) type OnOutage = Arc<dyn Fn(&Failure) + Send + Sync>;
 
 impl Stream {
     /// Prepares a worker for the named consumer. Each message goes to one worker per consumer.
@@ -78,7 +73,6 @@ impl Stream {
             tries: None,
             hold: None,
             ttl: SESSION_TTL,
-            on_outage: None,
         }
     }
 }
@@ -114,14 +108,15 @@ impl ConsumerBuilder {
     }
 
     /// Moves a message to the dead-letter stream `NAME.dead` after this many failures; 0 retries
-    /// forever. The default is the consumer's limit, which is 5 at first.
+    /// forever. The default is 5. It applies only to the failures of this worker.
     pub fn tries(mut self, tries: u64) -> Self {
         self.tries = Some(tries);
         self
     }
 
     /// Sets the acknowledgement timeout, after which a delivery counts as failed. It begins when
-    /// [`Consumer::next`] returns the message. By default, a worker may hold a message for as long as its session lasts; zero restores that.
+    /// [`Consumer::next`] returns the message. By default, or with zero, a worker may hold a
+    /// message for as long as its session lasts.
     pub fn hold(mut self, at_most: Duration) -> Self {
         self.hold = Some(at_most);
         self
@@ -211,7 +206,7 @@ impl ConsumerBuilder {
             from: self.position.get(at).or(self.from),
             position: StreamPosition::default(),
             consumer: self.consumer.clone(),
-            on_outage: self.on_outage.clone(),
+
             ..*self
         };
         Ok((0..record.count).map(one).collect())
@@ -241,6 +236,7 @@ impl ConsumerBuilder {
                 hold_ms: self.hold_ms(),
                 reports: true,
                 may_lapse: true,
+                is_runner: false,
             });
             // The tokens of its deliveries mean other messages in a later keyspace of this name.
             let stream = self.stream.bound_to(session.keyspace());
@@ -278,7 +274,7 @@ pub struct Consumer {
     /// The delivery that has left the queue, and that the program gets next.
     first: Option<First>,
     away_since: AwaySince,
-    pub(crate) isolation: Isolation,
+    pub(super) isolation: Isolation,
     has_failed: bool,
 }
 
@@ -331,16 +327,11 @@ impl Consumer {
         Ok(None)
     }
 
-    /// Whether a message or an error has arrived for the program.
-    pub(crate) fn has_waiting(&self) -> bool {
-        self.first.is_some() || !self.receiver.is_empty()
-    }
-
     /// Waits for a message, which idle workers may still take over, and for its reservation if it has
     /// one. Returns false if no more come.
     ///
     /// Cancel safe: yes.
-    pub(crate) async fn await_first(&mut self) -> Result<bool, Failure> {
+    async fn await_first(&mut self) -> Result<bool, Failure> {
         if self.first.is_none() {
             let _asking = self.away_since.asking();
             self.first = self.receiver.next().await?.map(|received| First {
@@ -365,7 +356,7 @@ impl Consumer {
     /// reserve it first. It waits for no node.
     ///
     /// Cancel safe: yes.
-    pub(crate) async fn start_first(&mut self) -> Option<Delivery> {
+    async fn start_first(&mut self) -> Option<Delivery> {
         let First { received, waits_since, reservation, reservations_sent } =
             self.first.as_mut()?;
         let Received { given, membership, .. } = received;

@@ -165,22 +165,6 @@ impl Delivery {
         tokio::time::timeout(self.hold_left(), changed).await.unwrap_or(LeaseState::Lost)
     }
 
-    /// Waits until the worker has lost the message, and returns the cause. Cancel safe: yes.
-    pub(crate) async fn lost(&self) -> Failure {
-        let text = match tokio::time::timeout(self.hold_left(), self.membership.over()).await {
-            Err(_) => format!("the job has run for its hold of {} ms", self.given.hold_ms),
-            Ok(()) => "the job is lost: its worker counts as dead, or its stream is gone".into(),
-        };
-        let code =
-            if self.has_worker() { Code::DeadlineExceeded } else { Code::PreconditionFailed };
-        Failure::new(code, text)
-    }
-
-    /// Whether the worker that got the message is still a member of its consumer.
-    pub(crate) fn has_worker(&self) -> bool {
-        !self.membership.is_over()
-    }
-
     /// The id in the shard of [`Delivery::keyspace`].
     pub(crate) fn own_id(&self) -> DeliveryId {
         let stream = self.membership.stream.name.clone();

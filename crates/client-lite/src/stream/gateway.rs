@@ -1,26 +1,14 @@
 //! Single requests of a worker, for gateways whose callers keep the worker's state.
 
-use std::time::Duration;
-
 use atoll_api::queued_job::cut_error;
-use atoll_api::{Delivery, DeliveryId, StreamOp, Token, Worker};
+use atoll_api::{DeliveryId, StreamOp};
 use atoll_base::{Failure, Feature};
 use atoll_cluster::catalog::partitions::token_and_partition;
-use atoll_cluster::{StreamQuery, StreamQueryResponse};
-use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::Stream;
-use crate::rpc::call::unexpected;
 
 #[doc(hidden)]
 impl Stream {
-    /// The partitions in this client's copy of the catalog; none for an ordinary stream.
-    #[must_use]
-    pub fn known_partitions(&self) -> Vec<Self> {
-        self.known().map(|record| self.all(&record)).unwrap_or_default()
-    }
-
     /// Applies a command to this ordinary stream or partition.
     pub async fn apply(&self, op: StreamOp) -> Result<(), Failure> {
         self.command(op).await.map(drop)
@@ -56,20 +44,5 @@ impl Stream {
                 .await
         })
         .await
-    }
-
-    /// Waits for a worker's deliveries after a token, in this ordinary stream or partition.
-    pub async fn deliveries(
-        &self,
-        consumer: Bytes,
-        (worker, after): (Worker, Token),
-        wait: Duration,
-    ) -> Result<Vec<Delivery>, Failure> {
-        let query = StreamQuery::Deliveries { stream: self.name.clone(), consumer, worker, after };
-        let poll = self.query_until(query, Instant::now() + wait);
-        match self.keyspace.unless_renamed(poll).await? {
-            StreamQueryResponse::Deliveries(all) => Ok(all),
-            other => Err(unexpected("a delivery poll", &other)),
-        }
     }
 }

@@ -3,7 +3,9 @@
 use std::pin::pin;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_api::queue_op::{FoundJobs, JobsQuery, QueueOp, QueueReply, SelectJobs};
+use atoll_api::queue_op::{
+    FindJob, FoundJob, FoundJobs, JobsQuery, QueueOp, QueueReply, SelectJobs,
+};
 use atoll_api::queued_job::{
     JOBS_PER_PAGE_MAX, JobOutcome, QueuedJobCounts, QueuedJobId, QueuedJobPage, QueuedJobState,
 };
@@ -199,16 +201,20 @@ impl Stream {
         .await
     }
 
-    /// Removes a job from a work stream, or removes a dead letter. After [`JobOutcome::Done`] no
-    /// worker gets it any more. It may have been tried before, and one of several consumers may have
-    /// finished it.
-    ///
-    /// # Errors
-    /// `NotFound` if the stream never had the job, as after a restore; `PreconditionFailed` if it is not a work stream, if
-    /// it has JetStream's options or consumers; otherwise as
-    /// [`Keyspace::put`](crate::Keyspace::put).
-    pub async fn cancel_job(&self, job: QueuedJobId) -> Result<JobOutcome, Failure> {
-        self.change_job(job, QueueOp::Cancel).await
+    /// Finds a job with its deliveries, and returns the partition or stream in which those end.
+    pub(crate) async fn find_job(&self, job: QueuedJobId) -> Result<(Self, FoundJob), Failure> {
+        self.routed(|record| async move {
+            let (part, _) = self.locate_job(job, record.as_ref())?;
+            part.in_one_keyspace(async |it| it.find_own_job(FindJob::At(job.offset)).await).await
+        })
+        .await
+    }
+
+    pub(super) async fn find_own_job(&self, which: FindJob) -> Result<FoundJob, Failure> {
+        match self.query(StreamQuery::Job { stream: self.name.clone(), which }).await? {
+            StreamQueryResponse::Job(found) => Ok(*found),
+            other => Err(unexpected("a query of a job", &other)),
+        }
     }
 
     /// Ends the delay or the backoff of a job, or retries a dead letter as [`Stream::redrive`] does.
@@ -313,7 +319,7 @@ impl Stream {
         .await
     }
 
-    async fn change_job(
+    pub(crate) async fn change_job(
         &self,
         job: QueuedJobId,
         op: fn(QueuedJobId) -> QueueOp,

@@ -8,7 +8,7 @@ use atoll_api::consumer_control::reservation_valid_for;
 use atoll_api::{StreamOp, Token, Worker, WorkerReport, WorkerState};
 use atoll_base::{Code, Failure, Retry};
 use bytes::Bytes;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::Stream;
@@ -59,7 +59,7 @@ pub(super) struct Membership {
     pub(super) worker: Worker,
     progress: Mutex<Progress>,
     fetched: Notify,
-    has_ended: watch::Sender<bool>,
+    has_ended: AtomicBool,
     /// Whether the program has got a delivery that counts against a rate.
     is_rate_limited: AtomicBool,
     /// When the last accepted reservation was first sent.
@@ -109,20 +109,11 @@ impl Membership {
 
     /// Whether the worker has lost its messages, or is giving them back.
     pub(super) fn is_over(&self) -> bool {
-        *self.has_ended.borrow() || self.session.lease_state() == LeaseState::Lost
+        self.has_ended.load(Ordering::Acquire) || self.session.lease_state() == LeaseState::Lost
     }
 
     pub(super) fn end(&self) {
-        self.has_ended.send_replace(true);
-    }
-
-    /// Waits until it is over. Cancel safe: yes.
-    pub(super) async fn over(&self) {
-        let mut has_ended = self.has_ended.subscribe();
-        tokio::select! {
-            _ = has_ended.wait_for(|it| *it) => {}
-            () = self.session.tracked_lease.lost() => {}
-        }
+        self.has_ended.store(true, Ordering::Release);
     }
 
     pub(super) fn progress(&self) -> MutexGuard<'_, Progress> {

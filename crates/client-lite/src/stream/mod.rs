@@ -6,6 +6,8 @@ mod controls;
 mod creation;
 mod delivery;
 mod drain;
+#[doc(hidden)]
+pub mod fetch;
 mod gateway;
 mod identity;
 mod jobs;
@@ -36,7 +38,7 @@ use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse}
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-pub(crate) use consumer::PREFETCH_MAX;
+pub(crate) use acks::{AckQueue, AckTask};
 pub use consumer::{Consumer, ConsumerBuilder};
 pub use controls::SchedulePage;
 pub use delivery::Delivery;
@@ -51,7 +53,6 @@ pub use position::StreamPosition;
 pub(crate) use publisher::publish_step;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
-pub(crate) use suspects::Isolation;
 
 use crate::KeyRange;
 use crate::client::Client;
@@ -187,7 +188,8 @@ impl Stream {
         &self.keyspace
     }
 
-    /// Creates the stream. Nothing happens if it exists with the same options.
+    /// Creates the stream. Nothing happens if it exists with the same options. A limit that has its
+    /// default matches any, and so does every limit after [`Stream::update`].
     ///
     /// # Errors
     /// `AlreadyExists` if it exists with different options; otherwise as [`Keyspace::put`].
@@ -407,7 +409,7 @@ impl Stream {
     }
 
     /// Refuses a message for which the shard would refuse its whole batch.
-    fn check_message(&self, message: &NewMessage) -> Result<(), Failure> {
+    pub(crate) fn check_message(&self, message: &NewMessage) -> Result<(), Failure> {
         let bytes = message.cost();
         if bytes > PUBLISH_BYTES_MAX {
             let text = format!("message has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");

@@ -1,13 +1,17 @@
 //! Publishes and cancels jobs by names that their publishers choose.
 
 use std::pin::pin;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use atoll_api::queue_op::{NamedPublish, QueueOp, QueueReply};
+use atoll_api::queue_op::{FindJob, FoundJob, NamedPublish, QueueOp, QueueReply};
 use atoll_api::queued_job::{JobOutcome, QueuedJobId};
 use atoll_api::refusal::keyspace_over_quota;
-use atoll_api::{NewMessage, Op, Reply, StreamOp, StreamReply, StreamStep, TxnStep};
+use atoll_api::stream_op::NAME_BYTES_MAX;
+use atoll_api::{
+    NewMessage, Op, Reply, Retention, StreamOp, StreamReply, StreamStep, TxnStep, is_dead_letters,
+};
 use atoll_base::{Code, Failure, Happened, Retry};
+use atoll_client_connection::clock::millis;
 use atoll_cluster::catalog::partitions::{Partitions, partition_of_name};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -23,7 +27,7 @@ use crate::rpc::key_order::{Access, Turn};
 /// A name acts on its jobs that *wait*, which includes those that are delayed or retrying. It does
 /// not act on a job that a worker has, or on a dead letter.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NamedJob(Box<NamedPublish>);
+pub struct NamedJob(pub(crate) Box<NamedPublish>);
 
 impl NamedJob {
     /// A job that replaces the waiting jobs of its name. The name has 1 to 256 bytes.
@@ -53,6 +57,15 @@ impl NamedJob {
     #[must_use]
     pub fn keep_existing(mut self) -> Self {
         self.0.keeps_existing = true;
+        self
+    }
+
+    /// Has a runner store the job's progress and outcome, and keep them for `time` after its end. See
+    /// [`Stream::job_result`].
+    #[must_use]
+    pub fn keep(mut self, time: Duration) -> Self {
+        let message = std::mem::take(&mut self.0.message);
+        self.0.message = message.with_outcome(&self.0.name, millis(time).max(1));
         self
     }
 
@@ -151,6 +164,37 @@ impl Stream {
             stream.until(deadline).identify(vec![id]).await;
         }
         Ok(outcome)
+    }
+
+    /// Refuses a job that will be published later, if this stream would refuse it now.
+    pub(crate) async fn check_named_job(&self, job: &NamedPublish) -> Result<(), Failure> {
+        self.check_message(&job.message)?;
+        job.due.map_or(Ok(()), |_| check_no_delay(&job.message))?;
+        if !(1..=NAME_BYTES_MAX).contains(&job.name.len()) {
+            let text =
+                format!("job name has {} bytes, 1 to {NAME_BYTES_MAX} are allowed", job.name.len());
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        if self.counts().await?.0.info.options.retention != Retention::Work
+            || is_dead_letters(&self.name)
+        {
+            let text = format!(
+                "jobs of {} can't have names: it is not a work stream",
+                self.name.escape_ascii()
+            );
+            return Err(Failure::new(Code::PreconditionFailed, text));
+        }
+        self.known().map_or(Ok(()), |record| record.partition_of_job(job).map(drop))
+    }
+
+    /// Finds the last job of a name that a consumer has yet to finish.
+    pub(crate) async fn find_named_job(&self, name: &Bytes) -> Result<FoundJob, Failure> {
+        self.routed(|record| async move {
+            let partition = record.as_ref().map(|it| partition_of_name(name, it.count));
+            let (part, _) = self.locate_job(QueuedJobId::new(partition, 0), record.as_ref())?;
+            part.find_own_job(FindJob::Named(name.clone())).await
+        })
+        .await
     }
 
     /// Offers a publish for a group, and returns the job's partition too.

@@ -102,7 +102,7 @@ impl Poller {
                 }
                 failure = self.poll(membership) => failure,
                 failure = membership.send_reports(&self.away_since) => Some(failure),
-                failure = self.report_lost_session(membership) => Some(failure),
+
             };
             let mut outcome = match failure {
                 None => return,
@@ -124,9 +124,7 @@ impl Poller {
                     return;
                 }
                 tracing::debug!(%failure, "retrying to join a consumer");
-                if let Some(on_outage) = &self.builder.on_outage {
-                    on_outage(&failure);
-                }
+
                 tokio::time::sleep(RETRY_BACKOFF).await;
                 outcome = self.builder.join().await;
             }
@@ -134,18 +132,6 @@ impl Poller {
                 *membership = next;
             }
         }
-    }
-
-    /// A long poll can't tell an outage from an empty stream, but the session's keepalives can.
-    async fn report_lost_session(&self, membership: &Membership) -> Failure {
-        if self.builder.on_outage.is_none() {
-            return std::future::pending().await;
-        }
-        let lease = &membership.session.tracked_lease;
-        lease.lost().await;
-        let text =
-            format!("the worker's session was not renewed within its ttl of {:?}", lease.ttl);
-        Failure::new(Code::Unreachable, text)
     }
 
     /// Forwards deliveries until an error occurs. Returns `None` if the consumer was dropped.

@@ -53,12 +53,10 @@ impl Counts {
 
 /// Decides when the program may get its next message.
 #[derive(Clone)]
-pub(crate) struct Isolation {
+pub(super) struct Isolation {
     counts: watch::Sender<Counts>,
     /// The limit of a wait for a suspect without failures. It doubles with each failure.
     wait: Duration,
-    /// A suspect with fewer failures is treated like any other message.
-    failures_min: u64,
 }
 
 impl Isolation {
@@ -69,19 +67,8 @@ impl Isolation {
         while timeout(CHECK_INTERVAL, counts.wait_for(is_idle)).await.is_err() {}
     }
 
-    pub(crate) fn new(wait: Duration) -> Self {
-        Self { counts: watch::Sender::default(), wait, failures_min: 0 }
-    }
-
-    /// Most crashes are not due to a message, and isolating all of a runner's messages takes long. So
-    /// this isolates a suspect only after two failures, or for the last of its `tries`.
-    pub(crate) fn for_runner(wait: Duration, tries: Option<u64>) -> Self {
-        let failures_min = tries.filter(|it| matches!(it, 1 | 2)).map_or(2, |it| it - 1);
-        Self { failures_min, ..Self::new(wait) }
-    }
-
-    fn isolates(&self, given: &Given) -> bool {
-        given.is_suspect && given.failures >= self.failures_min
+    pub(super) fn new(wait: Duration) -> Self {
+        Self { counts: watch::Sender::default(), wait }
     }
 
     fn wait_for(&self, suspect: &Given) -> Duration {
@@ -92,7 +79,7 @@ impl Isolation {
     ///
     /// Cancel safe: yes.
     pub(super) async fn admit(&self, given: &Given, since: &mut Option<Instant>) {
-        let is_suspect = self.isolates(given);
+        let is_suspect = given.is_suspect;
         if self.counts.borrow().admits(is_suspect) {
             return;
         }
@@ -113,7 +100,7 @@ impl Isolation {
     pub(super) fn start(&self, given: &Given, membership: Arc<Membership>) -> Running {
         let hold = (given.hold_ms > 0).then(|| Duration::from_millis(given.hold_ms));
         let hold_ends_at = hold.and_then(|it| Instant::now().checked_add(it));
-        let (is_suspect, mut number) = (self.isolates(given), 0);
+        let (is_suspect, mut number) = (given.is_suspect, 0);
         self.counts.send_modify(|it| {
             it.last_number += 1;
             number = it.last_number;

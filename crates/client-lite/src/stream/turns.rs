@@ -85,10 +85,6 @@ impl Turns {
         Ok(())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.receiver.is_empty()
-    }
-
     fn has_room(&self) -> bool {
         self.waiting.len() < self.receiver.max_capacity()
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use atoll_api::increment::Increment;
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
-    Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, StreamStep,
-    TxnResult,
+    Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, Relation,
+    StreamStep, TxnResult,
 };
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
 use atoll_client_connection::clock::millis;
@@ -33,11 +33,16 @@ use crate::rpc::keys::Keys;
 use crate::stream::{Delivery, NamedJob, Settlement, timestamp};
 use crate::txn::{check_deliveries, expiry_at, nak_step};
 
+/// The longest wait of a transaction without a deadline for its next attempt, and the longest time for
+/// which it reserves its keys.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
 #[derive(Clone)]
 pub struct Transaction {
     client: Client,
-    deadline: Instant,
+    /// Without it, each request has the client's timeout.
+    deadline: Option<Instant>,
     state: Arc<Mutex<State>>,
 }
 
@@ -90,14 +95,27 @@ impl Client {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        let deadline = self.default_deadline();
+        self.transaction_until(Some(self.default_deadline()), run).await
+    }
+
+    /// As [`Client::transaction`]. Without `end`, it repeats the closure for as long as it conflicts.
+    pub(crate) async fn transaction_until<T, F>(
+        &self,
+        end: Option<Instant>,
+        run: impl Fn(Transaction) -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let next_deadline = || end.unwrap_or_else(|| self.default_deadline());
         let mut contention = Contention::new(self.inner());
         loop {
-            let transaction = Transaction { client: self.clone(), deadline, state: Arc::default() };
+            let transaction =
+                Transaction { client: self.clone(), deadline: end, state: Arc::default() };
             let result = run(transaction.clone()).await;
             let mut state = std::mem::take(&mut *transaction.lock());
             let result = result.and_then(|value| state.refusal.take().map_or(Ok(value), Err));
-            let terms = Terms { priority: contention.priority(), ..Terms::until(deadline) };
+            let terms = Terms { priority: contention.priority(), ..Terms::until(next_deadline()) };
             let outcome = match result.is_ok() {
                 true => self.commit(state, terms).await,
                 // The error may be caused by inconsistent reads.
@@ -105,7 +123,11 @@ impl Client {
             };
             match outcome {
                 Ok(None) => return result.map_err(|failure| contention.explain(failure)),
-                Ok(Some(failure)) => contention.pause(failure, deadline).await?,
+                Ok(Some(failure)) => {
+                    contention
+                        .pause(failure, end.unwrap_or_else(|| Instant::now() + PAUSE_MAX))
+                        .await?
+                }
                 Err(failure) => return Err(contention.explain(failure)),
             }
         }
@@ -464,8 +486,37 @@ impl Transaction {
         }
     }
 
+    /// Adds a step that ends a delivery of a runner, in the keyspace `delivered_in`.
+    pub(crate) fn end_delivery(&self, delivered_in: &Keyspace, step: StreamStep) {
+        for guard in delivered_in.guards() {
+            self.guarded_by(guard.clone());
+        }
+        self.with(delivered_in.name(), |changes| changes.messages.push(step));
+        self.lock().delivered_in.push(delivered_in.clone());
+    }
+
+    /// Has the closure run again unless the key has another value than this at the commit. Unlike a
+    /// read, other changes of the key are no conflict.
+    pub(crate) async fn expect_other_value(
+        &self,
+        keyspace: &str,
+        key: Bytes,
+        value: Bytes,
+    ) -> Result<(), Failure> {
+        let (end, target) = (KeyEnd::Single, CompareTarget::Value(value));
+        let id = self.keyspace_id(keyspace).await?;
+        self.lock()
+            .unchanged
+            .push((id, Compare { key, end, target, relation: Relation::NotEqual }));
+        Ok(())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.deadline.unwrap_or_else(|| self.client.default_deadline())
+    }
+
     pub(super) async fn keyspace_id(&self, keyspace: &str) -> Result<KeyspaceId, Failure> {
-        let id = self.client.inner().keyspace_id(keyspace, self.deadline).await?;
+        let id = self.client.inner().keyspace_id(keyspace, self.deadline()).await?;
         let read_in = &mut self.lock().read_in;
         if !read_in.contains_key(keyspace) {
             read_in.insert(keyspace.to_owned(), id);
@@ -475,7 +526,7 @@ impl Transaction {
 
     /// Carries out a read, and adds it to the read set.
     pub(super) async fn read(&self, read: RangeRead) -> Result<RangeRead, Failure> {
-        let mut read = self.client.inner().read_range(read, self.deadline).await?;
+        let mut read = self.client.inner().read_range(read, self.deadline()).await?;
         self.lock().unchanged.append(&mut read.unchanged);
         Ok(read)
     }

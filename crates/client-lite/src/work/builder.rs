@@ -1,28 +1,28 @@
 //! The calls that start a runner, and its options.
 
 use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened};
+use atoll_api::job_headers::Backoff;
+use atoll_base::{Code, Failure, Feature};
+use atoll_client_connection::clock::millis;
 use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::attempt::Callbacks;
 use super::dispatcher::Dispatcher;
-use super::errors::{HandlerError, Unconfirmed, text_with_causes};
+use super::errors::{HandlerError, text_with_causes};
 use super::job::RunningJob;
-use super::priorities::Priorities;
-use super::queue::Queue;
 use super::runner::Runner;
 use crate::client::Client;
 use crate::locks::SESSION_TTL;
-use crate::stream::{ConsumerBuilder, Isolation, PREFETCH_MAX, Stream};
+use crate::stream::fetch::{FetchOptions, Fetcher};
+use crate::stream::{Stream, StreamPosition};
 use crate::txn::transaction::Transaction;
 
-/// A worker fetches a job ahead for each slot, and at least so many. Otherwise a queue would look
-/// empty while its next jobs are on their way, and lose its turn.
-const READ_AHEAD_MIN: u64 = 4;
+/// With a shorter one, an election would end the worker.
+const TTL_MIN: Duration = Duration::from_secs(2);
 
 /// Configures a [`Runner`].
 #[must_use = "call `start` to run the jobs"]
@@ -32,10 +32,10 @@ pub struct RunnerBuilder {
     callbacks: Callbacks,
     concurrency: u64,
     consumer: Bytes,
-    weights: Option<Vec<u32>>,
+    weights: Option<Vec<f64>>,
     by_key: bool,
     tries: Option<u64>,
-    hold: Option<Duration>,
+    backoff: Backoff,
     ttl: Duration,
 }
 
@@ -67,6 +67,7 @@ impl Stream {
 
     /// As [`Stream::work`], and the handler runs in a [transaction](Client::transaction) that also
     /// acknowledges the job. So its writes happen exactly once, and not at all after an error.
+    /// Only the [hold](RunnerBuilder::hold) limits its time.
     pub fn work_in_transaction<F>(
         &self,
         handler: impl Fn(Transaction, RunningJob) -> F + Send + Sync + 'static,
@@ -94,14 +95,16 @@ impl Client {
             streams: streams.into_iter().collect(),
             callbacks: Callbacks {
                 handler: Arc::new(move |job| Box::pin(handler(job))),
+                on_dead: None,
                 on_error: Arc::new(log),
+                hold: None,
             },
             concurrency: 1,
             consumer: Bytes::from_static(b"workers"),
             weights: None,
             by_key: false,
             tries: None,
-            hold: None,
+            backoff: Backoff::default(),
             ttl: SESSION_TTL,
         }
     }
@@ -116,8 +119,10 @@ impl Client {
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        let client = self.clone();
-        self.work(streams, move |job| transact(client.clone(), Arc::clone(&handler), job))
+        self.work(streams, move |job| {
+            let handler = Arc::clone(&handler);
+            async move { job.end_with(None, |it| handler(it, job.clone())).await }
+        })
     }
 }
 
@@ -135,30 +140,52 @@ impl RunnerBuilder {
     }
 
     /// Begins the jobs of the streams in these proportions, as long as they have jobs.
-    pub fn weights(mut self, weights: impl IntoIterator<Item = u32>) -> Self {
-        self.weights = Some(weights.into_iter().collect());
+    pub fn weights(mut self, weights: impl IntoIterator<Item = impl Into<f64>>) -> Self {
+        self.weights = Some(weights.into_iter().map(Into::into).collect());
         self
     }
 
-    /// As [`ConsumerBuilder::by_key`].
+    /// As [`ConsumerBuilder::by_key`](crate::ConsumerBuilder::by_key).
     pub fn by_key(mut self) -> Self {
         self.by_key = true;
         self
     }
 
-    /// As [`ConsumerBuilder::tries`].
+    /// Makes a job a dead letter after this many failures: 5 by default, and never with 0. A job may
+    /// bring [its own](crate::NewMessage::with_tries).
     pub fn tries(mut self, tries: u64) -> Self {
         self.tries = Some(tries);
         self
     }
 
-    /// Sets the timeout of a job, which begins with its handler; see [`ConsumerBuilder::hold`].
-    pub fn hold(mut self, at_most: Duration) -> Self {
-        self.hold = Some(at_most);
+    /// Sets the pause after a failure. A job may bring [its own](crate::NewMessage::with_backoff).
+    pub fn backoff(mut self, backoff: Backoff) -> Self {
+        self.backoff = backoff;
         self
     }
 
-    /// As [`ConsumerBuilder::ttl`].
+    /// Sets the timeout of a job, which begins with its handler. By default, or with zero, there is none.
+    pub fn hold(mut self, at_most: Duration) -> Self {
+        self.callbacks.hold = Some(at_most).filter(|it| !it.is_zero());
+        self
+    }
+
+    /// Sets what runs once for each job that dies, also by a crash or its hold. It gets the job's last
+    /// error, and the transaction that makes the job a dead letter. If it fails, the job dies without
+    /// its writes.
+    pub fn on_dead<F>(
+        mut self,
+        on_dead: impl Fn(Transaction, RunningJob, String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.callbacks.on_dead =
+            Some(Arc::new(move |it, job, error| Box::pin(on_dead(it, job, error))));
+        self
+    }
+
+    /// As [`ConsumerBuilder::ttl`](crate::ConsumerBuilder::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -180,91 +207,59 @@ impl RunnerBuilder {
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `InvalidArgument` for an option outside its range; otherwise as [`ConsumerBuilder::start`].
+    /// `InvalidArgument` for an option outside its range; otherwise as
+    /// [`ConsumerBuilder::start`](crate::ConsumerBuilder::start).
     pub async fn start(self) -> Result<Runner, Failure> {
-        self.check()?;
+        let weights = match &self.weights {
+            None => vec![None; self.streams.len()],
+            Some(all) if all.len() == self.streams.len() => all.iter().copied().map(Some).collect(),
+            Some(all) => {
+                let count = self.streams.len();
+                let text =
+                    format!("weights are {all:?}, each of the {count} streams needs one above 0");
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+        };
+        let ttl = self.ttl.max(TTL_MIN);
+        let options = FetchOptions {
+            consumer: self.consumer.clone(),
+            concurrency: self.concurrency,
+            // A new consumer of a plain stream would otherwise skip the jobs that wait.
+            from: Some(1),
+            position: StreamPosition::default(),
+            by_key: self.by_key,
+            tries: self.tries,
+            hold_ms: self.callbacks.hold.map(|it| millis(it).max(1)),
+            ttl,
+            runner: Some(self.backoff),
+            isolate_from_failures: 0,
+        };
+        let mut fetcher =
+            Fetcher::new(self.streams.iter().cloned().zip(weights).collect(), options)?;
         self.client.ready().await?;
+        if self.callbacks.on_dead.is_some() {
+            // Until then, the shard makes dead letters of which the runner would not learn.
+            self.streams[0].require_feature(Feature::JobOutcomes).await?;
+        }
         let client_closed = self.client.register_worker();
-        let isolation = Isolation::for_runner(self.ttl, self.tries);
-        let mut queues = Vec::new();
-        // One after the other, so that the first jobs of an earlier stream arrive earlier.
-        for stream in &self.streams {
-            queues.push(Queue::join(stream.clone(), self.worker(stream), isolation.clone()).await?);
-        }
-        let dispatcher = Dispatcher {
-            queues,
-            priorities: self.weights.as_deref().map_or(Priorities::Strict, Priorities::weighted),
-            concurrency: self.concurrency as u32,
-            callbacks: self.callbacks,
-        };
         let (grace_ends_at, receiver) = watch::channel(None);
-        tokio::spawn(dispatcher.run(receiver, client_closed));
-        Ok(Runner { grace_ends_at })
-    }
-
-    fn check(&self) -> Result<(), Failure> {
-        let streams = self.streams.len();
-        let text = match &self.weights {
-            _ if streams == 0 => "a runner needs at least one stream".to_owned(),
-            _ if !(1..=PREFETCH_MAX).contains(&self.concurrency) => {
-                format!("concurrency is {}, 1 to {PREFETCH_MAX} are allowed", self.concurrency)
+        // If this call is cancelled, dropping the runner makes the worker leave.
+        let (runner, (joined, has_joined)) = (Runner { grace_ends_at }, oneshot::channel());
+        tokio::spawn(async move {
+            let result = fetcher.join().await;
+            let is_joined = result.is_ok();
+            let _ = joined.send(result);
+            if is_joined {
+                let dispatcher =
+                    Dispatcher::new(fetcher, self.streams, (self.consumer, ttl), self.callbacks);
+                dispatcher.run(self.concurrency as u32, receiver, client_closed).await;
             }
-            Some(weights) if weights.len() != streams || weights.contains(&0) => {
-                format!("weights are {weights:?}, each of the {streams} streams needs one above 0")
-            }
-            _ => return Ok(()),
-        };
-        Err(Failure::new(Code::InvalidArgument, text))
+        });
+        has_joined
+            .await
+            .map_err(|_| Failure::new(Code::ShuttingDown, "the runtime is shutting down"))??;
+        Ok(runner)
     }
-
-    fn worker(&self, stream: &Stream) -> ConsumerBuilder {
-        // A new consumer of a plain stream would otherwise skip the jobs that wait.
-        let worker = stream.consumer(self.consumer.clone()).from(1).ttl(self.ttl);
-        let ahead = self.concurrency.max(READ_AHEAD_MIN);
-        let mut worker = worker.prefetch(PREFETCH_MAX.min(self.concurrency + ahead));
-        if self.by_key {
-            worker = worker.by_key();
-        }
-        if let Some(tries) = self.tries {
-            worker = worker.tries(tries);
-        }
-        if let Some(hold) = self.hold {
-            worker = worker.hold(hold);
-        }
-        let callbacks = self.callbacks.clone();
-        worker.on_outage = Some(Arc::new(move |failure| callbacks.report(failure, None)));
-        worker
-    }
-}
-
-/// Commits the handler's writes with the job's ack.
-async fn transact<F: Future<Output = Result<(), HandlerError>>>(
-    client: Client,
-    handler: Arc<impl Fn(Transaction, RunningJob) -> F>,
-    job: RunningJob,
-) -> Result<(), HandlerError> {
-    // A transaction's closure can only fail with a `Failure`, so this one stands for `raised`.
-    let placeholder =
-        Failure::new(Code::Internal, "the handler has failed").with_happened(Happened::No);
-    let raised = Mutex::new(None);
-    let attempt = async |transaction: Transaction| {
-        let error = handler(transaction.clone(), job.clone()).await.err();
-        let has_failed = error.is_some();
-        *raised.lock().unwrap_or_else(PoisonError::into_inner) = error;
-        if has_failed {
-            return Err(placeholder.clone());
-        }
-        // If the handler was told to stop while it blocked its thread, the task ends here.
-        tokio::task::yield_now().await;
-        job.ack_in(&transaction);
-        Ok(())
-    };
-    let Err(failure) = client.transaction(attempt).await else { return Ok(()) };
-    Err(match raised.into_inner().unwrap_or_else(PoisonError::into_inner) {
-        Some(error) if failure == placeholder => error,
-        Some(cause) => Unconfirmed { failure, cause }.into(),
-        None => failure.into(),
-    })
 }
 
 fn log(error: &(dyn Error + 'static), job: Option<&RunningJob>) {

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::refusal::Refusal;
 use atoll_base::Failure;
 
 /// The most errors of a chain that are written, so that a circular one ends.
@@ -11,7 +12,8 @@ const CAUSES_MAX: usize = 32;
 /// The most characters of an error that has a cause, so that the cause fits into a last error.
 const OUTER_CHARACTERS_MAX: usize = 300;
 
-/// Any error of a handler. It fails the job, unless it is a [`NeverRetry`] or a [`RetryLater`].
+/// Any error of a handler. It fails the job, unless it is a [`NeverRetry`] or a [`RetryLater`]. A
+/// [`Failure`] that can never pass counts as the first, and one of an outage as the second.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 /// The error with which a handler makes its job a dead letter at once.
@@ -38,6 +40,10 @@ pub(super) struct Unconfirmed {
     pub(super) failure: Failure,
     pub(super) cause: HandlerError,
 }
+
+/// The failure of a runner's own transaction, and not of a call that its handler has made.
+#[derive(Debug)]
+pub(super) struct CommitFailed(pub(super) Failure);
 
 impl NeverRetry {
     /// `reason` becomes the job's last error.
@@ -86,6 +92,14 @@ impl fmt::Display for RetryLater {
 
 impl Error for RetryLater {}
 
+impl fmt::Display for CommitFailed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Error for CommitFailed {}
+
 impl fmt::Display for Unconfirmed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.failure.fmt(f)
@@ -96,6 +110,11 @@ impl Error for Unconfirmed {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(&*self.cause)
     }
+}
+
+/// Whether the end of a delivery was refused because its worker no longer has it.
+pub(super) fn is_lost(failure: &Failure) -> bool {
+    matches!(Refusal::of(failure), Some(Refusal::MessageLost { .. }))
 }
 
 /// The text of an error and its causes.

@@ -54,24 +54,25 @@ async fn stream_that_does_not_respond_leaves_the_handlers_to_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn error_of_a_handler_whose_reads_keep_changing_is_the_cause_of_the_conflict() {
+async fn error_of_a_handler_counts_only_once_its_reads_fit_together_however_long_that_takes() {
     let fake = Fake::new(1);
     let keys = fake.client().await.keyspace("default");
+    let began = Instant::now();
     let handler = move |txn: Transaction, _| {
         let fake = fake.clone();
         async move {
             let _ = (txn.get("default", "a").await, txn.get("default", "b").await);
+            sleep(Duration::from_secs(20)).await;
+            if began.elapsed() > Duration::from_secs(50) {
+                return Err(NeverRetry::new("the third run").into());
+            }
             fake.put(2, "a", "changed");
-            Err(NeverRetry::new("the handler's own").into())
+            Err(NeverRetry::new("an earlier run").into())
         }
     };
     let (report, mut reports) = mpsc::channel(1);
     let builder = queue(&keys, "jobs", 1).await.work_in_transaction(handler);
-    let builder = builder.on_error(move |error, _| {
-        let _ = report.try_send((error.to_string(), error.source().map(ToString::to_string)));
-    });
-    let _runner = builder.start().await.unwrap();
-    let (error, cause) = reports.recv().await.unwrap();
-    assert!(error.contains("gave up"), "{error}");
-    assert_eq!(cause.as_deref(), Some("the handler's own"));
+    let builder = builder.on_error(move |error, _| _ = report.try_send(error.to_string()));
+    let _runner = builder.ttl(Duration::from_secs(600)).start().await.unwrap();
+    assert_eq!(reports.recv().await.unwrap(), "the third run");
 }

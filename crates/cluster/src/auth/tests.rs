@@ -258,6 +258,7 @@ fn joining_a_consumer_needs_read_and_write() {
         hold_ms,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     let op = Op::Stream(StreamOp::Join(join));
     for action in Action::ALL {

@@ -140,6 +140,8 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
         suspect: false,
         rate_limited: false,
         stream_checksum: 0,
+        queue: 0,
+        retries: None,
         job: delivery.job_id().to_string(),
         message: Some(encode_message(delivery.take_message())),
     };

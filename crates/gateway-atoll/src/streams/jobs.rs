@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::queued_job::{JobOutcome, QueuedJob, QueuedJobCounts, QueuedJobId, QueuedJobState};
 use atoll_base::{Code, Failure};
-use atoll_client::{PublishedJob, Stream};
-use atoll_transport::call::{decode_new_messages, encode_message};
+use atoll_client::{JobStatus, Keyspace, PublishedJob, Stream};
+use atoll_transport::call::{decode_named_job, decode_new_messages, encode_message};
 use atoll_wire::v1 as pb;
 
 /// The default number of jobs or schedules in a page.
@@ -28,6 +28,25 @@ pub(super) async fn publish(
         Some(ms) => stream.publish_job_at(message, UNIX_EPOCH + Duration::from_millis(ms)).await?,
     };
     Ok(encode_published(job))
+}
+
+pub(super) async fn publish_join(
+    keyspace: &Keyspace,
+    wire: pb::StreamPublishJoinRequest,
+) -> Result<bool, Failure> {
+    let (stream, last_stream) = (keyspace.stream(wire.stream), keyspace.stream(wire.last_stream));
+    let (jobs, last) = (decode_new_messages(wire.messages), *decode_named_job(wire.last)?);
+    stream.publish_join_page(wire.id, (wire.first, wire.total), &jobs, (&last_stream, last)).await
+}
+
+pub(super) fn encode_status(status: JobStatus) -> pb::NamedJobStatus {
+    pb::NamedJobStatus {
+        state: status.state.name().to_owned(),
+        progress: status.progress,
+        result: status.result,
+        error: status.error.unwrap_or_default(),
+        version: status.version,
+    }
 }
 
 pub(super) fn encode_published(job: PublishedJob) -> pb::PublishedJob {
@@ -103,5 +122,6 @@ fn encode_job(job: QueuedJob) -> pb::QueuedJob {
         due_at_ms: job.due_at_ms,
         worker: job.worker.map(|it| it.0),
         worker_host: job.worker_host.unwrap_or_default(),
+        started_at_ms: job.started_at_ms,
     }
 }

@@ -160,6 +160,10 @@ fn read_value(kind: Kind, json: Json, place: &str) -> Result<Value, String> {
         Kind::Bytes => return read_bytes(json, place).map(Value::Bytes),
         Kind::String => (json.as_str().map(|it| Value::String(it.into())), "a string".into()),
         Kind::Bool => (json.as_bool().map(Value::Bool), "true or false".into()),
+        Kind::Double => {
+            let value = json.as_f64().or_else(|| json.as_str()?.parse().ok());
+            (value.map(Value::F64), "a number".into())
+        }
         Kind::Uint64 | Kind::Fixed64 => {
             (number().map(Value::U64), format!("a whole number from 0 to {}", u64::MAX))
         }
@@ -251,6 +255,7 @@ fn write_value(kind: &Kind, value: &Value) -> Json {
         Value::U64(number) => number.to_string().into(),
         Value::I64(number) => number.to_string().into(),
         Value::U32(number) => (*number).into(),
+        Value::F64(number) => (*number).into(),
         Value::EnumNumber(number) => {
             let name = kind.as_enum().and_then(|names| names.get_value(*number));
             name.map_or((*number).into(), |it| it.name().into())

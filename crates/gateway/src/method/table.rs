@@ -12,6 +12,8 @@ use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb 
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
+use atoll_api::job_headers::{join_prefix, outcome_prefix};
+
 use super::description::Length::{Follows, FollowsMessages, Long, Waits, Watches};
 use super::description::{CheckInput, Method, Need, Rule};
 use crate::etcd::translate;
@@ -96,6 +98,18 @@ fn unary(need: Need) -> Method {
 
 fn stream(need: Need) -> Method {
     Method::new(Rule::Stream(need))
+}
+
+/// Checks the right on a worker's queues, or on its only stream.
+fn works_on(
+    call: &CheckInput<'_>,
+    (keyspace, stream): (&str, &Bytes),
+    queues: &[pb::StreamQueue],
+) -> Result<(), Denied> {
+    if queues.is_empty() {
+        return call.keyspace(keyspace).stream(ReadWrite, stream);
+    }
+    queues.iter().try_for_each(|it| call.keyspace(&it.keyspace).stream(ReadWrite, &it.stream))
 }
 
 fn admin(method: &str) -> Option<Need> {
@@ -257,10 +271,30 @@ fn streams(method: &str) -> Option<Method> {
         // The service checks the worker's lease.
         "Fetch" => unary(message!(|call, m: pb::StreamFetchRequest| {
             let join = m.join.unwrap_or_default();
-            call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream)
+            works_on(call, (&join.keyspace, &join.stream), &m.queues)
         }))
         .lasting(Waits),
-        "Leave" => unary(field!(pb::StreamLeaveRequest, ReadWrite, stream)),
+        "Leave" => unary(message!(|call, m: pb::StreamLeaveRequest| {
+            works_on(call, (&m.keyspace, &m.stream), &m.queues)
+        })),
+        "GetJobStatus" => unary(message!(|call, m: pb::StreamGetJobStatusRequest| {
+            let (check, prefix) = (call.keyspace(&m.keyspace), outcome_prefix(&m.stream, &m.name));
+            check.stream(Read, &m.stream)?;
+            let key = |name: &[u8]| Bytes::from([&prefix, name].concat());
+            check.key(Read, &key(b"progress")).and(check.key(Read, &key(b"result")))
+        }))
+        .lasting(Waits),
+        "PublishJoin" => unary(message!(|call, m: pb::StreamPublishJoinRequest| {
+            let check = call.keyspace(&m.keyspace);
+            check.stream(Write, &m.stream)?;
+            check.stream(ReadWrite, &m.last_stream)?;
+            check.key(
+                ReadWrite,
+                &outcome_prefix(&m.last_stream, &m.last.unwrap_or_default().name),
+            )?;
+            check.key(ReadWrite, &join_prefix(&m.last_stream))
+        }))
+        .lasting(Long),
         "Ack" => unary(field!(pb::StreamAckRequest, ReadWrite, stream)),
         "Nak" => unary(field!(pb::StreamNakRequest, ReadWrite, stream)),
         "Reject" => unary(field!(pb::StreamRejectRequest, ReadWrite, stream)),

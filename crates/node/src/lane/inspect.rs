@@ -6,7 +6,7 @@ use atoll_cluster::ReplicaStatus;
 use atoll_cluster::usage::CatchUp;
 use atoll_raft::{Counters, RaftCore};
 use atoll_state_machine::StateMachine;
-use atoll_state_machine::stream::{Now, UnopenedIndex};
+use atoll_state_machine::stream::{ConsumerHealth, Now, UnopenedIndex};
 use bytes::Bytes;
 
 use crate::lane::Lane;
@@ -26,6 +26,8 @@ pub struct StreamReport {
     pub is_counted: bool,
     /// The number of its messages.
     pub messages: u64,
+    /// How well each consumer of `info` keeps up.
+    pub health: Vec<ConsumerHealth>,
     /// Its paused consumers.
     pub paused: Vec<Bytes>,
     /// The number of its schedules that can't publish.
@@ -147,7 +149,12 @@ impl Lane {
                 let Ok(StreamStatus { info, messages, .. }) = status else { continue };
                 let blocked_schedules =
                     replica.timers.waiting_schedules.blocked_count(name, machine);
+                let health = info.consumers.iter().map(|it| {
+                    let from = queues.searched_until(replica.shard(), name, &it.name);
+                    machine.consumer_health(self.turn.engine.as_ref(), name, &it.name, from, wall)
+                });
                 reports.push(StreamReport {
+                    health: health.collect(),
                     keyspace: replica.descriptor.keyspace,
                     name: name.clone(),
                     info,

@@ -68,6 +68,11 @@ impl QueueMonitor {
         self.problems.iter().map(hide).collect()
     }
 
+    /// Where the last look has found a due message among the delayed ones of a consumer, or has ended.
+    pub(super) fn searched_until(&self, shard: ShardId, stream: &Bytes, consumer: &Bytes) -> u64 {
+        self.searches.get(&(shard, stream.clone(), consumer.clone())).copied().unwrap_or(0)
+    }
+
     /// The longest stall among the consumers of a stream, up to the last look.
     pub(super) fn stalled_for(&self, shard: ShardId, stream: &Bytes) -> Duration {
         let from_first = self.pending.range((shard, stream.clone(), Bytes::new())..);

@@ -85,6 +85,8 @@ impl Deliveries {
             StreamQueryResponse::Info(_)
             | StreamQueryResponse::Controls(_)
             | StreamQueryResponse::Jobs(_)
+            | StreamQueryResponse::Job(_)
+            | StreamQueryResponse::Held(_)
             | StreamQueryResponse::Birth(_)
             | StreamQueryResponse::Names(_)
             | StreamQueryResponse::Pull(_) => false,
@@ -127,6 +129,8 @@ impl Deliveries {
             }
             StreamQuery::Controls { .. }
             | StreamQuery::Jobs { .. }
+            | StreamQuery::Job { .. }
+            | StreamQuery::Held { .. }
             | StreamQuery::Birth { .. }
             | StreamQuery::List
             | StreamQuery::Targets(_) => {}
@@ -371,6 +375,14 @@ fn read(
         StreamQuery::Jobs { stream, query } => StreamQueryResponse::Jobs(
             state_machine.queued_jobs(engine, stream, query, now, visited)?,
         ),
+        StreamQuery::Job { stream, which } => StreamQueryResponse::Job(Box::new(
+            state_machine.find_job(engine, stream, which, now, visited)?,
+        )),
+        StreamQuery::Held { stream, consumer, worker, .. } => {
+            let held = state_machine.held_deliveries(stream, consumer, *worker)?;
+            *visited += 8 * held.tokens.len() as u64;
+            StreamQueryResponse::Held(held)
+        }
         StreamQuery::Birth { stream, reached } => {
             StreamQueryResponse::Birth(state_machine.stream_birth(stream, *reached)?)
         }

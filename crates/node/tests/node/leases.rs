@@ -413,6 +413,7 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
         hold_ms,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     let messages = vec![NewMessage { delay_ms: 20_000, ..NewMessage::default() }];
     shard.0.clock_ahead_ms = 86_400_000;
@@ -459,6 +460,7 @@ fn transaction_of_acks_does_not_wait_for_a_locked_message() {
         hold_ms,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     for op in [
         StreamOp::Create { stream: key("jobs"), options: StreamOptions::default() },

@@ -303,6 +303,7 @@ fn join(user: User, consumer: u64, number: u64) -> RequestBody {
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     command(user, Op::Stream(StreamOp::Join(join)))
 }

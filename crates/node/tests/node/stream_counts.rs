@@ -45,6 +45,7 @@ fn join_and_leave(cluster: &mut Cluster, consumer: &'static str, from: u64) {
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     apply(cluster, StreamOp::Join(join));
     apply(cluster, StreamOp::Leave { stream: JOBS, consumer: consumer.into(), worker: WORKER });

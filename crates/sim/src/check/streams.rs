@@ -2,7 +2,7 @@
 //! exactly once, by its newest delivery. With partitions this holds in each, and [`check_partitions`]
 //! checks SCALE-5 across them.
 //!
-//! Source: the invariants STREAM-1 to STREAM-4 and STREAM-13 of `atoll_state_machine::stream`. Tokens are drawn
+//! Source: the invariants STREAM-1 to STREAM-4, STREAM-13 and STREAM-21 of `atoll_state_machine::stream`. Tokens are drawn
 //! in the order of the log, so that deliveries can be compared without clocks.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -388,6 +388,7 @@ impl ControlUser {
                 hold_ms: None,
                 reports: true,
                 may_lapse: true,
+                is_runner: false,
             }),
             Work::Fetch => {
                 let query =

@@ -215,6 +215,7 @@ impl NamedJobUser {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         }))
     }
 

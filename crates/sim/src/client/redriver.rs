@@ -161,6 +161,7 @@ impl Redriver {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         }))
     }
 

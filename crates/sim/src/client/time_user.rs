@@ -179,6 +179,7 @@ impl TimeUser {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         };
         Some((Job::Join, command(Op::Stream(StreamOp::Join(join)))))
     }

@@ -34,6 +34,8 @@ use crate::value::{LISTED, encode_key};
 /// The first slots publish, the others work.
 const PUBLISHERS: usize = 2;
 const SLOTS_MIN: usize = 6;
+/// The worker that joins as a runner.
+const RUNNER: usize = SLOTS_MIN - 1;
 /// Messages of a run: at its end all of them are settled.
 const MESSAGES_MAX: usize = 150;
 /// The timeout of one call.
@@ -282,6 +284,8 @@ impl StreamUsers {
         };
         let consumer = CONSUMER;
         if !member.is_joined {
+            // The shard must apply a runner's single try to no worker. Before format 8 it can't join.
+            let is_runner = slot == RUNNER && self.shards.len() == 1 && member.reports;
             let join = JoinOp {
                 stream,
                 consumer,
@@ -289,10 +293,11 @@ impl StreamUsers {
                 prefetch: self.rng.range(1, 5),
                 from: Some(1),
                 by_key: self.shards.len() > 1,
-                tries: Some(TRIES),
+                tries: Some(if is_runner { 1 } else { TRIES }),
                 hold_ms: member.reports.then_some(HOLD_MS),
                 reports: member.reports,
                 may_lapse: false,
+                is_runner,
             };
             let body = Self::stream_command(StreamOp::Join(join));
             return self.begin(slot, (at, Job::Join), body, ctx);

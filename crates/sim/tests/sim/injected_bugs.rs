@@ -267,6 +267,11 @@ fn failure_of_a_waiting_message_is_caught() {
 }
 
 #[test]
+fn dead_letter_by_the_tries_of_another_worker_is_caught() {
+    is_caught(InjectedBug::TriesOfAnotherWorker, &["streams"]);
+}
+
+#[test]
 fn exceeded_limits_of_a_consumer_are_caught() {
     is_caught(InjectedBug::PauseIgnored, &["limits: the cursor"]);
     is_caught(InjectedBug::InProgressLimitExceeded, &["limits: messages"]);

@@ -6,7 +6,7 @@ use atoll_base::Timestamp;
 use atoll_storage::Engine;
 use bytes::Bytes;
 
-use super::consumers::consumer::Consumer;
+use super::consumers::consumer::{Consumer, Open};
 use super::consumers::delay::Now;
 use super::jobs::read::{delays_from, redrive_target};
 use super::records::lookup::Lookup;
@@ -15,6 +15,9 @@ use super::state::StreamState;
 use crate::metered::Meter;
 use crate::overlay::HeadReads;
 use crate::state_machine::StateMachine;
+
+/// How far [`StateMachine::consumer_health`] looks past delayed messages.
+const SEARCH_BYTES: u64 = 4 << 10;
 
 /// A consumer that has messages to work on now.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,6 +30,17 @@ pub struct PendingWork {
     pub finished: u64,
     /// Set if it has work only if [`StateMachine::find_due`] finds some from this offset on.
     pub unopened_from: Option<u64>,
+}
+
+/// How well a consumer keeps up.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct ConsumerHealth {
+    /// The messages that it has acknowledged since the replica was opened.
+    pub acknowledged: u64,
+    /// When the first of its messages that wait for a program became due.
+    pub due_since: Option<Timestamp>,
+    /// When a program has begun the oldest of the messages that it still has.
+    pub held_since: Option<Timestamp>,
 }
 
 /// The result of a search for a message that is due.
@@ -93,6 +107,46 @@ impl StateMachine {
             }
         }
         DueSearch { bytes: meter.bytes(), ..DueSearch::default() }
+    }
+
+    /// Describes a consumer. The search for a due message among those that it has not reached is
+    /// short, and begins at `unopened_from`. Messages that can't be read are left out.
+    #[must_use]
+    pub fn consumer_health(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        consumer: &Bytes,
+        unopened_from: u64,
+        now: Timestamp,
+    ) -> ConsumerHealth {
+        let Ok(stream) = self.streams.live(name) else { return ConsumerHealth::default() };
+        let found = stream.consumers.get(consumer).filter(|it| it.pull.is_none());
+        let Some(found) = found else { return ConsumerHealth::default() };
+        let unopened = (found.cursor < stream.next).then(|| {
+            self.find_due(
+                engine,
+                name,
+                consumer,
+                unopened_from.max(found.cursor),
+                now,
+                SEARCH_BYTES,
+            )
+        });
+        let unopened = unopened.filter(|it| it.is_found).map(|it| it.resume);
+        let view = engine.view();
+        let lookup = Lookup { scope: &self.scope, reads: &HeadReads(&*view), name };
+        let due_at = |offset| {
+            let (_, delay) = delays_from(lookup, offset).next()?.ok()?;
+            Some(Timestamp(delay.sent.0.saturating_add(delay.length_ms)))
+        };
+        let firsts = [found.first_waiting(), found.backlog.first_ready(), unopened];
+        let overdue = found.backlog.first_overdue().map(|(due, _)| due);
+        ConsumerHealth {
+            acknowledged: found.acknowledged,
+            due_since: firsts.into_iter().flatten().filter_map(due_at).chain(overdue).min(),
+            held_since: found.open().values().filter_map(Open::started_at).min(),
+        }
     }
 
     /// Returns the number of a stream's dead letters, and the time of the last one if there are any.

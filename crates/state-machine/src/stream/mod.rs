@@ -82,6 +82,8 @@
 //! - **STREAM-19** The index of names lists only stored messages, each under its name.
 //! - **STREAM-20** A name cancels or replaces exactly its jobs that wait. A job keeps another one out
 //!   only if every consumer will get it after that command.
+//! - **STREAM-21** The tries and the hold of a delivery are those of its own worker. The shard neither
+//!   times a runner's delivery nor makes it a dead letter, unless the runner rejects it.
 
 mod apply;
 mod backup;
@@ -100,12 +102,13 @@ mod txn;
 
 pub use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 pub use atoll_api::stream_op::{
-    DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, YEAR_MS,
+    DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, NAME_BYTES_MAX,
+    PUBLISH_BYTES_MAX, TRIES_DEFAULT, YEAR_MS,
 };
 
 pub use backup::view::StreamView;
 pub use consumers::delay::Now;
-pub use health::{DueSearch, PendingWork};
+pub use health::{ConsumerHealth, DueSearch, PendingWork};
 pub use jobs::unopened::UnopenedIndex;
 pub use messages::read::PageSize;
 pub use pull::read::NewSubjects;
@@ -116,8 +119,6 @@ pub use schedules::skips::Skips;
 pub use schedules::state::ScheduleState;
 pub(crate) use table::StreamTable;
 
-/// Bytes of the name of a stream or consumer.
-pub const NAME_BYTES_MAX: usize = 256;
 /// Streams of one shard, dead-letter streams included.
 pub const STREAMS_MAX: usize = 12_000;
 /// The limit of streams in a shard whose rules lack [`Feature::ManyStreams`](atoll_base::Feature::ManyStreams).
@@ -145,5 +146,3 @@ pub const DELAYED_MAX: usize = 50_000;
 /// don't count against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one
 /// is settled.
 pub const BLOCKED_MAX: usize = 100_000;
-/// Tries per message, unless the consumer sets another number.
-pub const TRIES_DEFAULT: u64 = 5;

@@ -56,6 +56,8 @@ pub(crate) struct StreamState {
     pub(super) rewrites: u64,
     /// About the bytes of its index of names; 0 if it has no named job. Since format 7.
     pub(super) name_bytes: u64,
+    /// Its limits may be others than those that it was created with. Since format 8.
+    pub(super) has_changed_limits: bool,
     pub(super) ids: MessageIds,
 
     pub(super) extended: Option<Box<Extended>>,
@@ -105,6 +107,20 @@ pub(super) enum Restore {
 impl StreamState {
     pub(super) fn new(options: StreamOptions, birth: u64) -> Self {
         Self { options, birth, first: 1, next: 1, sweep_from: Some(1), ..Self::default() }
+    }
+
+    /// Whether a create with these options may leave the stream as it is. Programs create their streams
+    /// at each start, and that must not fail because an operator has raised a limit.
+    pub(super) fn matches(&self, wanted: StreamOptions, rules: FormatRules) -> bool {
+        let own = self.options;
+        if !rules.has(Feature::CreateAfterUpdate) {
+            return own == wanted;
+        }
+        let has_named_limits = [own.max_bytes, StreamOptions::default().max_bytes]
+            .contains(&wanted.max_bytes)
+            && wanted.max_age_ms.is_none_or(|it| Some(it) == own.max_age_ms)
+            && wanted.max_messages.is_none_or(|it| Some(it) == own.max_messages);
+        own.retention == wanted.retention && (has_named_limits || self.has_changed_limits)
     }
 
     pub(super) fn extras(&self) -> Option<&Extras> {

@@ -168,7 +168,7 @@ impl StreamTable {
             StreamOp::Publish { stream, messages } => {
                 return self.publish(&stream, &messages, step).map(published);
             }
-            StreamOp::Update { stream, update } => self.update(&stream, update)?,
+            StreamOp::Update { stream, update } => self.update(&stream, update, step)?,
             StreamOp::Redrive { stream, before, limit } => {
                 return self.redrive(&stream, before, limit, step).map(published);
             }
@@ -263,7 +263,7 @@ impl StreamTable {
             }
         }
         if let Some(found) = self.streams.get(&name) {
-            if found.options == options {
+            if found.matches(options, step.counters.rules) {
                 return Ok(());
             }
             let text = format!("stream {} already exists with other options", text(&name));
@@ -272,14 +272,30 @@ impl StreamTable {
         self.insert(name, options, step)
     }
 
-    fn update(&mut self, name: &Bytes, update: StreamUpdate) -> Result<(), Stop> {
+    fn update(
+        &mut self,
+        name: &Bytes,
+        update: StreamUpdate,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let rules = step.counters.rules;
+        let may_expire = is_dead_letters(name) && rules.has(Feature::ExpiringDeadLetters);
+        if may_expire {
+            // Its limits can be set before the first worker has joined.
+            self.create_dead_letters(&stream_home(name), step)?;
+        }
         let options = updated(self.live(name)?.options, update);
-        check_options(options)?;
+        let max_age_ms = options.max_age_ms.filter(|_| !may_expire);
+        check_options(StreamOptions { max_age_ms, ..options })?;
         if is_dead_letters(name) && options.max_messages.is_some() {
-            let text = format!("{} holds dead letters: only its bytes have a limit", text(name));
+            let limits = if may_expire { "bytes and its age" } else { "bytes" };
+            let text = format!("{} holds dead letters: only its {limits} have a limit", text(name));
             return refuse(Code::InvalidArgument, text);
         }
-        self.live_mut(name)?.options = options;
+        let stream = self.live_mut(name)?;
+        stream.has_changed_limits |=
+            stream.options != options && rules.has(Feature::CreateAfterUpdate);
+        stream.options = options;
         self.removable.insert(name.clone());
         Ok(())
     }

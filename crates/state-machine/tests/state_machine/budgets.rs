@@ -362,6 +362,7 @@ fn messages_that_joins_read_count_against_the_budget_of_an_entry() {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         }))
     };
     check_entry(&preparation, (0..20).map(join).collect(), 16);

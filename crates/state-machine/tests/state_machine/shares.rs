@@ -209,6 +209,7 @@ fn workers_of_one_user_leave_open_messages_to_others() {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         }))
     };
     let admits = |shard: &Replica, user: u64, number| {

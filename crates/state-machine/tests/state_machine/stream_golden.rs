@@ -56,6 +56,7 @@ fn join() -> JoinOp {
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     }
 }
 

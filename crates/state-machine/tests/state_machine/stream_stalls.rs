@@ -6,6 +6,7 @@ mod deferred;
 mod jobs;
 mod named_jobs;
 mod verdicts;
+mod worker_options;
 
 use crate::support::{Replica, plain_join};
 use atoll_api::{

@@ -202,6 +202,7 @@ impl World {
             hold_ms: None,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         };
         let kept = self.kept(&stream);
         if self.stream(StreamOp::Join(join)).is_ok() {

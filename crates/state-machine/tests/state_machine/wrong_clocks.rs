@@ -105,6 +105,7 @@ fn create_stream(shard: &mut Replica, max_age_ms: Option<u64>) {
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     let grant = LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5000, lock_delay_ms: 0 };
     shard.succeed(NOW + 2000, Op::Lease(grant));

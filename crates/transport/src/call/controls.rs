@@ -12,6 +12,7 @@ use super::encoded::{decode, encode};
 
 pub(super) fn encode_response(controls: &StreamControls) -> pb::StreamQueryResponse {
     pb::StreamQueryResponse {
+        started_at_ms: Vec::new(),
         response: Some(Response::Controls(encode(|w| controls.encode(w)))),
         schedule_list: Some(pb::StreamScheduleList {
             count: controls.schedule_count,

@@ -1,7 +1,8 @@
 //! Encoding and decoding of stream commands, queries and responses.
 
 use atoll_api::control_op::ScheduleRange;
-use atoll_api::queue_op::{FoundJobs, JobsQuery};
+use atoll_api::queue_op::{FindJob, FoundJob, FoundJobs, JobsQuery};
+use atoll_api::stream_op::HeldDeliveries;
 use atoll_api::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
     Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamUpdate,
@@ -178,6 +179,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
             hold_ms: join.hold_ms,
             reports: false,
             may_lapse: false,
+            is_runner: false,
         }),
         Command::Leave(leave) => StreamOp::Leave {
             stream: leave.stream,
@@ -234,21 +236,25 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
                 job_ids: false,
             })
         }
-        StreamOp::Join(join) if !join.reports && !join.may_lapse => Command::Join(pb::StreamJoin {
-            keyspace,
-            stream: join.stream,
-            consumer: join.consumer,
-            prefetch: u32::try_from(join.prefetch).unwrap_or(u32::MAX),
-            from: join.from,
-            by_key: join.by_key,
-            tries: join.tries,
-            hold_ms: join.hold_ms,
-            worker: encode_worker(join.worker),
-            position: String::new(),
-            confirm: false,
-            ttl_ms: 0,
-            heartbeat_ms: 0,
-        }),
+        StreamOp::Join(join) if !join.reports && !join.may_lapse && !join.is_runner => {
+            Command::Join(pb::StreamJoin {
+                runner: false,
+                backoff: None,
+                keyspace,
+                stream: join.stream,
+                consumer: join.consumer,
+                prefetch: u32::try_from(join.prefetch).unwrap_or(u32::MAX),
+                from: join.from,
+                by_key: join.by_key,
+                tries: join.tries,
+                hold_ms: join.hold_ms,
+                worker: encode_worker(join.worker),
+                position: String::new(),
+                confirm: false,
+                ttl_ms: 0,
+                heartbeat_ms: 0,
+            })
+        }
         StreamOp::Leave { stream, consumer, worker } => {
             Command::Leave(pb::StreamLeave { stream, consumer, worker: encode_worker(worker) })
         }
@@ -360,12 +366,18 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
     Ok(RequestBody::Stream(match query {
         Query::Messages(read) if !read.position.is_empty() => return Err(malformed(NO_POSITION)),
         Query::Messages(read) => StreamQuery::Messages(decode_read(read)),
-        Query::Deliveries(wire) => StreamQuery::Deliveries {
-            stream: wire.stream,
-            consumer: wire.consumer,
-            worker: decode_worker(wire.worker)?,
-            after: Token(wire.after),
-        },
+        Query::Deliveries(wire) => {
+            let pb::StreamDeliveriesRequest { stream, consumer, worker, after, tokens_only } = wire;
+            let (worker, after) = (decode_worker(worker)?, Token(after));
+            match tokens_only {
+                true => StreamQuery::Held { stream, consumer, worker, after },
+                false => StreamQuery::Deliveries { stream, consumer, worker, after },
+            }
+        }
+        Query::Job(pb::StreamPull { stream, encoded }) => {
+            let which = decode("query of a job", encoded, FindJob::decode, Code::InvalidArgument)?;
+            StreamQuery::Job { stream, which }
+        }
         Query::Info(pb::StreamInfoRequest { stream, counts_only, .. }) => {
             StreamQuery::Info { stream, counts_only, without_deferred: wire.without_deferred }
         }
@@ -388,12 +400,23 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
 pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
     let keyspace = String::new();
     let without_deferred = matches!(query, StreamQuery::Info { without_deferred: true, .. });
+    let tokens_only = matches!(query, StreamQuery::Held { .. });
     let query = match query {
         StreamQuery::Messages(query) => Query::Messages(encode_read(query)),
-        StreamQuery::Deliveries { stream, consumer, worker, after } => {
+        StreamQuery::Job { stream, which } => {
+            Query::Job(pb::StreamPull { stream, encoded: encode(|w| which.encode(w)) })
+        }
+        StreamQuery::Held { stream, consumer, worker, after }
+        | StreamQuery::Deliveries { stream, consumer, worker, after } => {
             let worker = encode_worker(worker);
             let after = after.0;
-            Query::Deliveries(pb::StreamDeliveriesRequest { stream, consumer, worker, after })
+            Query::Deliveries(pb::StreamDeliveriesRequest {
+                stream,
+                consumer,
+                worker,
+                after,
+                tokens_only,
+            })
         }
         StreamQuery::Info { stream, counts_only, .. } => {
             Query::Info(pb::StreamInfoRequest { keyspace, stream, counts_only })
@@ -454,11 +477,15 @@ pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
         rate_limited: is_rate_limited,
         stream_checksum,
         job: String::new(),
+        queue: 0,
+        retries: None,
     }
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
     let pb::StreamDelivery {
+        queue: _,
+        retries: _,
         token,
         failures,
         message,
@@ -551,6 +578,7 @@ fn decode_info(wire: pb::StreamInfoResponse) -> StreamStatus {
 }
 
 pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryResponse {
+    let mut started_at_ms = Vec::new();
     let response = match response {
         StreamQueryResponse::Messages { page, resume } => {
             WireResponse::Messages(encode_messages(page, resume))
@@ -564,13 +592,22 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),
         StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
         StreamQueryResponse::Controls(it) => return controls::encode_response(&it),
-        StreamQueryResponse::Jobs(it) => WireResponse::Jobs(encode(|w| it.encode(w))),
+        StreamQueryResponse::Jobs(it) => {
+            started_at_ms.extend(it.jobs.iter().map(|job| job.started_at_ms.unwrap_or(0)));
+            WireResponse::Jobs(encode(|w| it.encode(w)))
+        }
+        StreamQueryResponse::Job(it) => WireResponse::Job(encode(|w| it.encode(w))),
+        StreamQueryResponse::Held(it) => WireResponse::Held(pb::StreamHeld {
+            tokens: it.tokens.iter().map(|token| token.0).collect(),
+            is_over_limit: it.is_over_limit,
+            started: it.started.0,
+        }),
         StreamQueryResponse::Birth(birth) => WireResponse::Birth(birth),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
     };
-    pb::StreamQueryResponse { response: Some(response), schedule_list: None }
+    pb::StreamQueryResponse { response: Some(response), schedule_list: None, started_at_ms }
 }
 
 pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseBody, Failure> {
@@ -591,8 +628,21 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
         WireResponse::Pull(encoded) => StreamQueryResponse::Pull(pull::decode_response(encoded)?),
         WireResponse::Controls(encoded) => controls::decode_response(encoded, wire.schedule_list)?,
         WireResponse::Jobs(encoded) => {
-            StreamQueryResponse::Jobs(decode("jobs", encoded, FoundJobs::decode, Code::Internal)?)
+            let mut found = decode("jobs", encoded, FoundJobs::decode, Code::Internal)?;
+            for (job, at) in found.jobs.iter_mut().zip(wire.started_at_ms) {
+                job.started_at_ms = (at > 0).then_some(at);
+            }
+            StreamQueryResponse::Jobs(found)
         }
+        WireResponse::Job(encoded) => {
+            let found = decode("job", encoded, FoundJob::decode, Code::Internal)?;
+            StreamQueryResponse::Job(Box::new(found))
+        }
+        WireResponse::Held(wire) => StreamQueryResponse::Held(HeldDeliveries {
+            tokens: wire.tokens.into_iter().map(Token).collect(),
+            started: Token(wire.started),
+            is_over_limit: wire.is_over_limit,
+        }),
         WireResponse::Birth(birth) => StreamQueryResponse::Birth(birth),
         WireResponse::List(wire) => StreamQueryResponse::Names(wire.streams),
     }))

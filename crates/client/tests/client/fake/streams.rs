@@ -33,6 +33,9 @@ impl State {
             StreamQuery::Info { stream, .. } => {
                 state_machine.stream_status(&stream).map(StreamQueryResponse::Info)
             }
+            StreamQuery::Held { stream, consumer, worker, .. } => state_machine
+                .held_deliveries(&stream, &consumer, worker)
+                .map(StreamQueryResponse::Held),
             StreamQuery::Birth { stream, reached } => {
                 state_machine.stream_birth(&stream, reached).map(StreamQueryResponse::Birth)
             }

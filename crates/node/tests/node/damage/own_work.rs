@@ -178,6 +178,7 @@ fn join(scene: &mut Scene) {
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     })));
 }
 

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use atoll_api::ConsumerInfo;
 use atoll_base::{LaneId, Timestamp};
 use atoll_node::StreamReport;
+use atoll_state_machine::stream::ConsumerHealth;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -59,7 +60,7 @@ impl StreamStats {
             ("stream_messages", "Retained messages", |s, _| s.messages),
             ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
             ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
-                s.info.oldest.map_or(0, |at| now.saturating_sub(at.0) / 1000)
+                seconds_since(s.info.oldest, now)
             }),
             ("stream_schedules_blocked", "Schedules that have no room to publish", |s, _| {
                 s.blocked_schedules
@@ -102,8 +103,35 @@ impl StreamStats {
             });
             family(encoder, (name, help), values)?;
         }
+        type OfHealth = fn(&ConsumerHealth, u64) -> u64;
+        let of_health: [(_, _, OfHealth); 3] = [
+            ("stream_finished", "Messages that a consumer has acknowledged", |it, _| {
+                it.acknowledged
+            }),
+            ("stream_oldest_due_seconds", "Wait of the oldest due message", |it, now| {
+                seconds_since(it.due_since, now)
+            }),
+            ("stream_oldest_held_seconds", "Time of the longest job in progress", |it, now| {
+                seconds_since(it.held_since, now)
+            }),
+        ];
+        for (name, help, value) in of_health {
+            let labels = &labels;
+            let values = all.iter().flat_map(|stream| {
+                stream.info.consumers.iter().zip(&stream.health).map(move |(consumer, health)| {
+                    let mut labels = labels(stream);
+                    labels.push(("consumer", text(&consumer.name)));
+                    (labels, value(health, now))
+                })
+            });
+            family(encoder, (name, help), values)?;
+        }
         Ok(())
     }
+}
+
+fn seconds_since(time: Option<Timestamp>, now_ms: u64) -> u64 {
+    time.map_or(0, |at| now_ms.saturating_sub(at.0) / 1000)
 }
 
 fn text(name: &[u8]) -> String {

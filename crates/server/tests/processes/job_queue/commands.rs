@@ -30,7 +30,7 @@ async fn failed_job_shows_the_end_of_stderr_and_is_retried() {
         ("read q.dead -o json", 0, r"\u009b address"),
         ("retry q dead:1", 0, "job 2@ID is due now"),
         ("retry q dead:1", 3, "too late"),
-        ("consume q --as c -n 1 -- false", 0, ""),
+        ("consume q --as c --tries 1 -n 1 -- false", 0, ""),
         ("purge q --dead --yes", 0, "1 dead letters removed"),
         ("consume q --as d -n 0", 0, ""),
         ("jobs q", 2, "consumers: c, d"),

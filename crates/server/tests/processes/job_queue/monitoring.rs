@@ -6,7 +6,15 @@ use crate::harness::{Cluster, eventually, http_get};
 
 /// Waits until the metric `atoll_stream_NAME` of a stream has a wanted value.
 async fn await_metric(cluster: &Cluster, name: &str, stream: &str, is_wanted: fn(u64) -> bool) {
-    let series = format!("atoll_stream_{name}{{keyspace=\"default\",stream=\"{stream}\"}} ");
+    await_series(
+        cluster,
+        format!("atoll_stream_{name}{{keyspace=\"default\",stream=\"{stream}\"}} "),
+        is_wanted,
+    )
+    .await;
+}
+
+async fn await_series(cluster: &Cluster, series: String, is_wanted: fn(u64) -> bool) {
     let client = cluster.client(LONG).await;
     eventually(&series, LONG, async || {
         // This has the leader look at its queues.
@@ -77,4 +85,30 @@ async fn only_a_queue_that_could_work_counts_as_stalled() {
     for name in ["hung", "paused", "delayed"] {
         await_metric(&cluster, "stalled_seconds", name, |it| it == 0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_that_hangs_beside_healthy_ones_is_shown_and_can_be_cancelled() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = queue(&cluster.client(LONG).await.keyspace("default"), "jobs", 3).await;
+    let handler = async |job: atoll_client::RunningJob| match job.message().offset {
+        2 => std::future::pending().await,
+        _ => Ok(()),
+    };
+    let runner = stream.work(handler).on_error(|_, _| ()).start().await.unwrap();
+    let metric = async |name: &str, is_wanted| {
+        let labels = r#"keyspace="default",stream="jobs",consumer="workers""#;
+        await_series(&cluster, format!("atoll_stream_{name}{{{labels}}} "), is_wanted).await;
+    };
+    metric("finished", |it| it == 1).await;
+    metric("oldest_held_seconds", |it| it > 0).await;
+    metric("oldest_due_seconds", |it| it > 0).await;
+    expect(&cluster, "stream jobs jobs --state in_progress", 0, " since 2").await;
+    expect(&cluster, "stream cancel jobs 2", 3, "too late").await;
+    expect(&cluster, "stream cancel jobs 2 --force", 0, "job 2 is cancelled").await;
+    expect(&cluster, "stream publish jobs later --delay 1d", 0, "").await;
+    metric("finished", |it| it == 3).await;
+    metric("oldest_held_seconds", |it| it == 0).await;
+    metric("oldest_due_seconds", |it| it == 0).await;
+    runner.stop(LONG).await;
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use atoll_api::KeyEnd;
 use atoll_client::{
-    Action, AuthChange, Code, Increment, KeyspaceSpec, NewMessage, Permission, Protocol,
-    QueuedJobState, RunningJob, Stream, Transaction,
+    Action, AuthChange, Backoff, Code, Increment, KeyspaceSpec, NamedJob, NeverRetry, NewMessage,
+    Permission, Protocol, QueuedJobState, RunningJob, Stream, Transaction,
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -42,22 +42,62 @@ async fn panic_fails_only_its_job() {
 }
 
 #[tokio::test]
-async fn runner_without_tries_keeps_the_limit_of_its_consumer() {
+async fn runner_without_tries_has_five_whatever_an_earlier_one_had() {
     let cluster = Cluster::start(1, &[]).await;
     let stream = queue(&cluster.client(LONG).await.keyspace("default"), "jobs", 0).await;
     let first = stream.work(async |_| Ok(())).tries(1).start().await.unwrap();
     first.stop(LONG).await;
-    stream.publish(atoll_client::NewMessage::default()).await.unwrap();
-    let runs = Arc::new(AtomicU64::new(0));
-    let counted = Arc::clone(&runs);
-    let handler = move |_| {
-        counted.fetch_add(1, SeqCst);
-        async { Err("it always fails".into()) }
-    };
-    let runner = stream.work(handler).on_error(|_, _| ()).start().await.unwrap();
+    stream.publish(NewMessage::default()).await.unwrap();
+    let backoff = Backoff { first: Duration::ZERO, ..Backoff::default() };
+    let builder = stream.work(async |_| Err("it always fails".into())).backoff(backoff);
+    let runner = builder.on_error(|_, _| ()).start().await.unwrap();
     emptied(&stream).await;
     runner.stop(LONG).await;
-    assert_eq!(runs.load(SeqCst), 1);
+    let dead = stream.list_jobs("workers", QueuedJobState::Dead, None, 10).await.unwrap().jobs;
+    assert_eq!(dead[0].failures, 5);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outcomes_and_joins_need_only_the_permissions_of_a_prefix_and_outlast_a_killed_node() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    done(&cluster, &["stream", "create", "app/pages", "--work", "--partitions=2"]).await;
+    enable(&cluster).await;
+    let keys = log_in(&cluster, "app").await.keyspace("default");
+    let (pages, merges) = (keys.stream("app/pages"), queue(&keys, "app/merges", 0).await);
+    let page = |n: u32| NewMessage { body: n.to_string().into(), ..NewMessage::default() };
+    let last = NamedJob::new("doc", NewMessage::default()).keep(LONG);
+    pages.publish_join("upload", (0..60).map(page).collect(), &merges, last).await.unwrap();
+    let (begun, mut beginnings) = mpsc::channel(1);
+    let handler = move |txn: Transaction, job: RunningJob| {
+        let begun = begun.clone();
+        async move {
+            let _ = begun.send(()).await;
+            match job.message().joined() {
+                Some(it) => job.set_result(format!("{} of {}", it.dead, it.jobs)),
+                None if job.message().body == "7" => return Err(NeverRetry::new("torn").into()),
+                None => txn.increment("default", Increment::new("app/done", 1)),
+            }
+            Ok(())
+        }
+    };
+    let on_dead = async |txn: Transaction, _, _| {
+        txn.increment("default", Increment::new("app/dead", 1));
+        Ok(())
+    };
+    let builder =
+        keys.client().work_in_transaction([merges.clone(), pages], handler).on_dead(on_dead);
+    let runner = builder.concurrency(8).tries(1).on_error(|_, _| ()).start().await.unwrap();
+    for _ in 0..20 {
+        within("a job begins", LONG, beginnings.recv()).await;
+    }
+    cluster.kill_node(1);
+    drop(beginnings);
+    assert_eq!(within("the join ends", LONG, merges.job_result("doc")).await.unwrap(), "1 of 60");
+    runner.stop(LONG).await;
+    assert_eq!(keys.get("app/done").await.unwrap().unwrap().value, "59");
+    assert_eq!(keys.get("app/dead").await.unwrap().unwrap().value, "1");
+    let left = keys.scan(atoll_client::Keys::prefix("app/merges.join/run/")).collect().await;
+    assert_eq!(left.unwrap(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

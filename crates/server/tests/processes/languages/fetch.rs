@@ -170,7 +170,8 @@ async fn silent_worker_loses_its_messages_which_then_come_one_by_one() {
     .await;
     assert_eq!(refusal(&cluster, "streams/ack", &ack_of(&stale[0]))["cause"], "message_lost");
 
-    let mut next = Worker::new(json!({ "prefetch": 3, "ttl_ms": 120_000 }));
+    // A suspect is isolated for the TTL, doubled for each failure.
+    let mut next = Worker::new(json!({ "prefetch": 3, "ttl_ms": 5000 }));
     for _ in 0..2 {
         let suspects = next.next(&cluster, 0).await;
         assert_eq!(suspects.len(), 1);
@@ -193,7 +194,7 @@ async fn silent_worker_loses_its_messages_which_then_come_one_by_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_worker_takes_over_the_partitions_that_wait_for_a_busy_one() {
     let cluster = Cluster::start(1, &[]).await;
-    // More partitions than a call asks at first.
+
     done(&cluster, &["stream", "create", "jobs", "--work", "--partitions=18"]).await;
     publish(&cluster, 30);
     let mut busy = Worker::new(json!({ "ttl_ms": 120_000 }));
@@ -251,6 +252,42 @@ async fn message_of_a_hanging_program_goes_to_another_worker_after_its_hold() {
     })
     .await;
     hanging.fetch(&cluster, 1).await;
-    assert_eq!(hanging.fetch(&cluster, 1).await["pause_ms"], "30000");
+    assert_eq!(hanging.fetch(&cluster, 1).await["pause_ms"], "500");
     assert_eq!(other.next(&cluster, 0).await[0]["failures"], "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_serves_several_queues_by_weight_and_names_what_is_lost() {
+    let cluster = Cluster::start(1, &[]).await;
+    for (name, partitions) in [("jobs", 2), ("bulk", 0), ("empty", 0)] {
+        let create =
+            json!({ "stream": name, "options": { "work": true }, "partitions": partitions });
+        call(&cluster, "streams/create", &create);
+    }
+    publish(&cluster, 8);
+    call(&cluster, "streams/publish", &json!({ "stream": "bulk", "messages": [{}, {}, {}, {}] }));
+    let queues = [("empty", 9.0), ("jobs", 0.75), ("bulk", 0.25)];
+    let queues = queues.map(|(stream, weight)| json!({ "stream": stream, "weight": weight }));
+    let join =
+        json!({ "consumer": "c", "prefetch": 8, "runner": true, "tries": 1, "ttl_ms": 120_000 });
+    let mut worker = Worker { request: json!({ "join": join, "queues": queues }), node: 1 };
+    let jobs = worker.next(&cluster, 0).await;
+    assert_eq!(Vec::from_iter(jobs.iter().map(|it| &it["queue"])), [1, 1, 2, 1, 1, 1, 2, 1]);
+    assert_eq!(jobs[0]["retries"]["is_last_try"], true);
+
+    let running =
+        Vec::from_iter(jobs.iter().map(|it| json!({ "queue": it["queue"], "token": it["token"] })));
+    worker.request["running"] = json!(running);
+    call(
+        &cluster,
+        "streams/cancel_job",
+        &json!({ "stream": "jobs", "job": jobs[0]["job"], "force": true }),
+    );
+    call(&cluster, "streams/delete", &json!({ "stream": "bulk" }));
+    let response = worker.fetch(&cluster, 8).await;
+    assert_eq!(response["lost"], json!([running[0], running[2], running[6]]));
+    assert_eq!(
+        [&response["problems"][0]["queue"], &response["problems"][0]["code"]],
+        [&json!(2), &json!("not_found")]
+    );
 }

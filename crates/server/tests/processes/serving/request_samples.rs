@@ -90,7 +90,11 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
         let value = match (field.name(), field.kind()) {
             ("range" | "ttl_ms", _) if kind.name() == "LeaderlessRequest" => continue,
             ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
-            ("stream", Kind::Bytes) => Value::Bytes("s".into()),
+            ("id", Kind::Bytes) if kind.name() == "StreamPublishJoinRequest" => {
+                Value::Bytes("k".into())
+            }
+            ("total", Kind::Uint64) => Value::U64(1),
+            ("stream" | "last_stream", Kind::Bytes) => Value::Bytes("s".into()),
             ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
             ("TTL" | "lease", Kind::Int64) if kind.name() != "PutRequest" => Value::I64(60),
             ("session" | "token" | "client" | "sequence", Kind::Uint64) => Value::U64(60),
@@ -114,7 +118,7 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
             }
             (
                 "range" | "join" | "parts" | "messages" | "then" | "success" | "request_range"
-                | "leader" | "schedule",
+                | "leader" | "schedule" | "last",
                 Kind::Message(inner),
             ) => Value::Message(sample_message(&inner)),
             _ => continue,

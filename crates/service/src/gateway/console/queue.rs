@@ -45,6 +45,7 @@ pub(super) struct ActionRequest {
 #[serde(rename_all = "snake_case")]
 enum Change {
     Cancel(String),
+    ForceCancel(String),
     RunNow(String),
     Purge,
     PurgeDead,
@@ -81,6 +82,9 @@ pub(super) async fn act(
     let stream = caller.stream(&request.keyspace, unescape(&request.stream)?, Action::ReadWrite)?;
     Ok(Json(match request.action {
         Change::Cancel(job) => describe(stream.cancel_job(job.parse()?).await?, "is cancelled"),
+        Change::ForceCancel(job) => {
+            describe(stream.force_cancel_job(job.parse()?).await?, "is cancelled")
+        }
         Change::RunNow(job) => describe(stream.run_job_now(job.parse()?).await?, "is due now"),
         Change::Purge => {
             let count = stream.purge_jobs().await?;
@@ -167,7 +171,9 @@ fn job_row(job: &QueuedJob, scope: &str) -> Value {
     let id = job.id.to_string();
     let mut worker = job.worker.map(|it| format!("session {}", it.0)).unwrap_or_default();
     worker.extend(job.worker_host.iter().map(|host| format!(" at {host}")));
-    let due = job.due_at_ms.map(|ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms)));
+    let time = |ms| rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
+    worker.extend(job.started_at_ms.map(|ms| format!(" since {}", time(ms))));
+    let due = job.due_at_ms.map(time);
     let lines = job.last_error.as_deref().unwrap_or_default().lines();
     let error: Vec<_> = lines.map(|line| escape(line.as_bytes())).collect();
     let run = Change::RunNow(id.clone());
@@ -175,7 +181,9 @@ fn job_row(job: &QueuedJob, scope: &str) -> Value {
     let label = format!("Delete job{scope}");
     let cancel = (label.as_str(), Change::Cancel(id.clone()));
     let actions = match job.state {
-        QueuedJobState::InProgress => Vec::new(),
+        QueuedJobState::InProgress => {
+            vec![("Stop and delete job", Change::ForceCancel(id.clone()))]
+        }
         QueuedJobState::Waiting => vec![cancel],
         QueuedJobState::Delayed => vec![("Run now", run), cancel],
         _ => vec![("Retry", run), cancel],

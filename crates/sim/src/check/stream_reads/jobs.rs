@@ -2,7 +2,7 @@
 //! stalls agree with those lists.
 
 use atoll_api::consumer_control::WaitReason;
-use atoll_api::queue_op::{FoundJobs, JobsQuery, SelectJobs};
+use atoll_api::queue_op::{FindJob, FoundJob, FoundJobs, JobsQuery, SelectJobs};
 use atoll_api::queued_job::{QueuedJob, QueuedJobState as State};
 use atoll_api::{ConsumerInfo, Message, StreamInfo, dead_letters_of};
 use atoll_base::Code;
@@ -63,7 +63,18 @@ impl Reads<'_> {
             };
             self.require(is_possible, || format!("a list has {job:?}"))?;
         }
-        Ok(())
+        // These are the jobs that workers have, mostly, and reading all again would take long.
+        listed.iter().take(4).try_for_each(|job| self.check_found(job, &consumer.name))
+    }
+
+    /// A job that a list has is found by its offset, with a delivery exactly if it is in progress.
+    fn check_found(&self, job: &QueuedJob, consumer: &Bytes) -> Result<(), Violation> {
+        let which = FindJob::At(job.id.offset);
+        let found = self.machine.find_job(self.engine, self.name, &which, self.now(), &mut 0);
+        let FoundJob { job: found, deliveries } = found.map_err(refused)?;
+        self.same("the job at an offset", &found.map(|it| it.id), &Some(job.id))?;
+        let is_held = deliveries.iter().any(|it| it.consumer == consumer);
+        self.same("whether a job has a delivery", &is_held, &(job.state == State::InProgress))
     }
 
     /// A consumer has work if it has jobs that are due, unless a control or their keys hold them back.

@@ -54,6 +54,8 @@ impl StreamTable {
             self.insert(name.clone(), options, step)?;
             let stream = self.live_mut(name)?;
             (stream.first, stream.next) = (first, first);
+            // A backup does not tell whether they were changed.
+            stream.has_changed_limits = step.counters.rules.has(Feature::CreateAfterUpdate);
         } else if self.live(name).is_ok_and(|stream| stream.may_have_gaps(step))
             && self.live(name)?.consumers.is_empty()
         {

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use atoll_api::queued_job::CRASH_ERROR;
 use atoll_api::{ConsumerInfo, Token, Worker, WorkerReport};
 use atoll_base::backoff::doubled;
 use atoll_base::{Feature, Timestamp, injected_bug};
@@ -35,6 +36,9 @@ pub(in crate::stream) use self::sent::SentMessage;
 /// The backoff after the first failure; doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;
 pub(super) const BACKOFF_MAX_MS: u64 = 3_600_000;
+/// The longest backoff after the crash of a worker for which the shard has no limit of tries. A runner
+/// may have its own short backoff and many tries, and only its next delivery can end a spent job.
+const CRASH_BACKOFF_MAX_MS: u64 = 16_000;
 /// The offsets that share a record in a pull consumer, whose commands change many at once.
 pub(crate) const OFFSETS_PER_RECORD: u64 = 32;
 
@@ -84,8 +88,11 @@ pub(crate) struct Open {
     pub(crate) is_suspect: bool,
     /// It is delayed because a worker has asked for that. Since format 7.
     pub(crate) is_postponed: bool,
-    /// When the message was appended, if a pull consumer was told; otherwise 0. Since format 6.
+    /// When the message was appended, if a pull consumer was told (since format 6), or when a worker's
+    /// program has begun it (since format 8); otherwise 0.
     pub(crate) stamp: u64,
+    /// While it is `Retrying`: the limit of the worker at which it has failed. Since format 8.
+    pub(crate) tries: Option<u64>,
     /// The [`order_key`]; empty unless the consumer orders by key.
     pub(crate) key: Bytes,
 }
@@ -102,9 +109,19 @@ impl Open {
             is_suspect: false,
             is_postponed: false,
             stamp: 0,
+            tries: None,
             key: Bytes::new(),
         }
     }
+}
+
+/// What a worker has asked for when it joined (STREAM-21).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct WorkerOptions {
+    pub(crate) tries: u64,
+    pub(crate) hold_ms: u64,
+    /// It applies both itself.
+    pub(crate) is_runner: bool,
 }
 
 /// A worker of the consumer.
@@ -115,6 +132,8 @@ pub(crate) struct Member {
     /// The offsets of its messages, by delivery token.
     pub(crate) held: BTreeMap<Token, u64>,
     pub(crate) progress: Progress,
+    /// `None` if it has joined before format 8. Then those of the consumer apply.
+    pub(crate) options: Option<WorkerOptions>,
 }
 
 impl Member {
@@ -156,9 +175,9 @@ pub(crate) struct Consumer {
     /// What the shard's totals include for it.
     pub(crate) counted: Usage,
     pub(crate) by_key: bool,
-    /// Maximum tries per message; 0: unlimited.
+    /// The tries of the last join; 0: unlimited.
     pub(crate) tries: u64,
-    /// The acknowledgement timeout; 0: none.
+    /// The acknowledgement timeout of the last join; 0: none.
     pub(crate) hold_ms: u64,
     /// The next offset to open. Lower offsets are open or settled.
     pub(crate) cursor: u64,
@@ -166,6 +185,8 @@ pub(crate) struct Consumer {
     pub(crate) failures: u64,
     /// Not stored: only the check for stalls reads it.
     pub(crate) postponements: u64,
+    /// Not stored: only the metrics read it.
+    pub(crate) acknowledged: u64,
     pub(crate) pull: Option<Box<PullState>>,
     pub(crate) backlog: Backlog,
     /// The open messages that are not deferred.
@@ -230,6 +251,29 @@ impl Consumer {
         self.members.get(self.places.get(&worker)?)
     }
 
+    /// The acknowledgement timeout that the shard applies to a worker; 0: none.
+    pub(crate) fn hold_of(&self, worker: Worker) -> u64 {
+        let options = self.member(worker).and_then(|it| it.options);
+        options.map_or(self.hold_ms, |it| if it.is_runner { 0 } else { it.hold_ms })
+    }
+
+    /// Has the failure that follows judged by the tries of this worker.
+    pub(crate) fn use_tries_of(&mut self, offset: u64, options: Option<WorkerOptions>) {
+        if let Some(open) = self.open.get_mut(&offset)
+            && !injected_bug!(TriesOfAnotherWorker)
+        {
+            open.tries = options.map(|it| if it.is_runner { 0 } else { it.tries });
+        }
+    }
+
+    /// Notes that a worker's program has begun a message.
+    pub(crate) fn note_start(&mut self, offset: u64, now: Timestamp) {
+        if let Some(open) = self.open.get_mut(&offset) {
+            open.stamp = now.0;
+            self.changed_open.insert(offset);
+        }
+    }
+
     /// The smallest offset that is not settled (STREAM-2).
     pub(crate) fn floor(&self) -> u64 {
         if injected_bug!(OpenMessageRemoved) {
@@ -254,11 +298,18 @@ impl Consumer {
         worker: Worker,
         prefetch: u64,
         progress: Progress,
+        options: Option<WorkerOptions>,
         place: u64,
     ) -> u64 {
         let place = *self.places.entry(worker).or_insert(place);
         let held = BTreeMap::new();
-        self.members.entry(place).or_insert(Member { worker, prefetch: 0, held, progress });
+        self.members.entry(place).or_insert(Member {
+            worker,
+            prefetch: 0,
+            held,
+            progress,
+            options,
+        });
         self.change_member(place, |member| member.prefetch = prefetch);
         self.changed_members.insert(place);
         place
@@ -310,20 +361,21 @@ impl Consumer {
     /// Removes a worker whose program has ended or is not heard of. Returns the new state of the
     /// messages that the program may have had.
     pub(crate) fn crash(&mut self, worker: Worker, rules: FormatRules) -> Option<Vec<Failed>> {
-        let progress = self.member(worker)?.progress;
+        let &Member { progress, options, .. } = self.member(worker)?;
         let mut failed = Vec::new();
         for (token, offset) in self.leave(worker)?.held {
             let was_suspect = self.open.get(&offset).is_some_and(|open| open.is_suspect);
-            failed.push(match progress.at_crash(token, was_suspect) {
+            let at_crash = progress.at_crash(token, was_suspect);
+            if at_crash != AtCrash::Waiting {
+                self.use_tries_of(offset, options);
+            }
+            failed.push(match at_crash {
                 AtCrash::Started => self.time_out(offset, token, rules),
                 AtCrash::Unknown => self.back_off(offset, token, Pause::Backoff(BACKOFF_MIN_MS)),
                 AtCrash::Waiting => continue,
             });
             if rules.has(Feature::JobErrors) {
-                self.note_error(
-                    offset,
-                    "the worker ended or lost its session while it had the job",
-                );
+                self.note_error(offset, CRASH_ERROR);
             }
             if let Some(open) = self.open.get_mut(&offset) {
                 // Only format 4 has suspects, and only it has workers that report.
@@ -412,6 +464,10 @@ impl Consumer {
         let Some(open) = self.open.get_mut(&offset) else { return };
         let before = std::mem::replace(&mut open.state, state);
         open.is_postponed &= matches!(state, State::Delayed { .. });
+        open.tries.take_if(|_| !matches!(state, State::Retrying { .. }));
+        if matches!(before, State::Held { .. }) {
+            open.stamp = 0;
+        }
         self.changed_open.insert(offset);
         self.unindex(offset, before);
         self.index(offset, state);
@@ -455,8 +511,7 @@ impl Consumer {
     }
 
     pub(crate) fn end_pause(&mut self, offset: u64, rules: FormatRules) {
-        let failures = self.open.get(&offset).map_or(0, |open| open.failures);
-        let is_spent = self.pauses_after_last_try(rules) && self.is_last_try(failures);
+        let is_spent = self.pauses_after_last_try(rules) && self.had_last_try(offset);
         self.set(offset, if is_spent { State::Spent } else { State::Ready });
     }
 
@@ -492,7 +547,7 @@ impl Consumer {
     /// Counts a failure of the delivery `token` of an open message.
     pub(crate) fn fail(&mut self, offset: u64, token: Token, pause_ms: Option<u64>) -> Failed {
         let failures = self.count_failure(offset);
-        if self.is_last_try(failures) {
+        if self.had_last_try(offset) {
             self.set(offset, State::Spent);
             return Failed::Spent;
         }
@@ -510,15 +565,28 @@ impl Consumer {
 
     /// Counts the failure of a delivery that was taken from its worker by a timeout.
     pub(crate) fn time_out(&mut self, offset: u64, token: Token, rules: FormatRules) -> Failed {
+        let tries = self.open.get(&offset).and_then(|it| it.tries);
         let failed = self.fail(offset, token, None);
+        if let Failed::Retrying { pause, .. } = failed
+            && tries == Some(0)
+        {
+            let pause = Pause::Backoff(pause.ms().min(CRASH_BACKOFF_MAX_MS));
+            return self.back_off(offset, token, pause);
+        }
         if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
             return failed;
+        }
+        if let Some(open) = self.open.get_mut(&offset) {
+            open.tries = tries;
         }
         self.back_off(offset, token, Pause::Backoff(BACKOFF_MIN_MS))
     }
 
-    fn is_last_try(&self, failures: u64) -> bool {
-        self.tries > 0 && failures >= self.tries
+    fn had_last_try(&self, offset: u64) -> bool {
+        self.open.get(&offset).is_some_and(|open| {
+            let tries = open.tries.unwrap_or(self.tries);
+            tries > 0 && open.failures >= tries
+        })
     }
 
     /// The backoff gives a worker time to stop before another one gets the next message of the key.
@@ -564,6 +632,8 @@ impl Consumer {
         let in_memory = self.delayed.iter().filter_map(|(_, offset)| self.open.get(offset));
         let in_memory = in_memory.filter(|open| open.is_retry()).count();
         let retrying = self.backlog.retrying() + in_memory as u64;
+        // A worker that has joined later and left again must not hide those that are there.
+        let newest = self.members.values().next_back().and_then(|it| it.options);
         ConsumerInfo {
             name: name.clone(),
             cursor: self.cursor,
@@ -579,8 +649,8 @@ impl Consumer {
             failures: self.failures,
             workers: self.members.len() as u64,
             by_key: self.by_key,
-            tries: self.tries,
-            hold_ms: self.hold_ms,
+            tries: newest.map_or(self.tries, |it| it.tries),
+            hold_ms: newest.map_or(self.hold_ms, |it| it.hold_ms),
         }
     }
 }

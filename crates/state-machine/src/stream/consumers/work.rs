@@ -12,7 +12,7 @@ use atoll_api::{
 use atoll_base::{Code, Feature, LeaseId};
 use bytes::Bytes;
 
-use super::consumer::{Consumer, Failed, Given, State, Taken, order_key};
+use super::consumer::{Consumer, Failed, Given, State, Taken, WorkerOptions, order_key};
 use super::delay::Delay;
 use super::progress::Progress;
 use super::usage::Usage;
@@ -114,8 +114,11 @@ impl StreamTable {
         }
         // A dead-letter stream has no dead-letter stream of its own.
         let tries = if is_dead_letters(&name) { Some(0) } else { tries };
-        let before = self.live(&name)?.consumers.get(&consumer).map(|found| found.tries);
-        let tries = tries.or(before).unwrap_or(TRIES_DEFAULT);
+        // Before format 8, an option that is left out is that of the previous join.
+        let has_own_options = step.counters.rules.has(Feature::WorkerOptions);
+        let before = self.live(&name)?.consumers.get(&consumer).filter(|_| !has_own_options);
+        let tries = tries.or(before.map(|it| it.tries)).unwrap_or(TRIES_DEFAULT);
+        let hold_ms = join.hold_ms.or(before.map(|it| it.hold_ms)).unwrap_or(0);
         if tries > 0 {
             // This is the last step that can fail.
             self.create_dead_letters(&name, step)?;
@@ -139,14 +142,17 @@ impl StreamTable {
         }
         let place = step.counters.next_serial();
         let found = self.consumer_mut(&name, &consumer)?;
-        found.tries = tries;
+        // Workers that have joined before format 8 go by these, and keep them.
+        if !has_own_options || found.members().values().all(|it| it.options.is_some()) {
+            (found.tries, found.hold_ms) = (tries, hold_ms);
+        }
         // With more tries, the pause after a last try becomes a retry, which the cleanup defers.
         let has_old_retry = found.old_retry(step.counters.rules).is_some();
-        found.hold_ms = join.hold_ms.unwrap_or(found.hold_ms);
         let mut progress =
             if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
         progress.silence.may_lapse = join.reports && join.may_lapse;
-        found.join(worker, prefetch, progress, place);
+        let options = WorkerOptions { tries, hold_ms, is_runner: join.is_runner };
+        found.join(worker, prefetch, progress, has_own_options.then_some(options), place);
         if has_old_retry {
             self.removable.insert(name.clone());
         }
@@ -244,7 +250,10 @@ impl StreamTable {
             }
         }
         let found = self.consumer_mut(stream, consumer)?;
-        let (started, hold_ms) = (found.report(report), found.hold_ms);
+        let (started, hold_ms) = (found.report(report), found.hold_of(*worker));
+        if step.counters.rules.has(Feature::WorkerOptions) {
+            started.iter().for_each(|(_, offset)| found.note_start(*offset, step.clock));
+        }
         if *state == WorkerState::Crashed {
             self.crash(stream, consumer, *worker, step);
         } else if hold_ms > 0 {
@@ -297,6 +306,7 @@ impl StreamTable {
     ) -> Result<(), Stop> {
         self.check_held(delivery)?;
         let consumer = self.end_hold(delivery, step)?;
+        consumer.acknowledged += 1;
         consumer.settle_open(&delivery.stream, delivery.offset, step)?;
         let stream = self.live_mut(&delivery.stream)?;
         stream.remove_if_finished(&delivery.stream, &delivery.consumer, delivery.offset, step)?;
@@ -315,6 +325,8 @@ impl StreamTable {
     ) -> Result<(), Stop> {
         self.check_held(delivery)?;
         let consumer = self.end_hold(delivery, step)?;
+        let holder = consumer.holder(delivery.offset).and_then(|it| consumer.member(it));
+        consumer.use_tries_of(delivery.offset, holder.and_then(|it| it.options));
         let failed = count(consumer);
         consumer.note_error(delivery.offset, reason);
         self.note_failed(&delivery.stream, &delivery.consumer, failed, step);
@@ -328,7 +340,8 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<&mut Consumer, Stop> {
         let consumer = self.consumer_mut(&delivery.stream, &delivery.consumer)?;
-        if consumer.hold_ms > 0 {
+        if consumer.holder(delivery.offset).map_or(consumer.hold_ms, |it| consumer.hold_of(it)) > 0
+        {
             let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
             step.effects.push(Effect::Stream(over));
         }
@@ -424,10 +437,10 @@ impl StreamTable {
         consumer: &Bytes,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let Some((given, hold_ms)) = self.assign(name, consumer, step)? else { return Ok(()) };
+        let Some(given) = self.assign(name, consumer, step)? else { return Ok(()) };
         step.charge(INDEX_STEP_BYTES * given.len() as u64);
         let mut workers = BTreeSet::new();
-        for Given { offset, token, worker, is_started } in given {
+        for Given { offset, token, worker, is_started, hold_ms } in given {
             workers.insert(worker);
             if hold_ms > 0 && is_started {
                 let (stream, consumer) = (name.clone(), consumer.clone());
@@ -444,13 +457,13 @@ impl StreamTable {
         Ok(())
     }
 
-    /// Advances a consumer's cursor and assigns messages. Returns them and the consumer's hold.
+    /// Advances a consumer's cursor and assigns messages. Returns them.
     fn assign(
         &mut self,
         name: &Bytes,
         consumer: &Bytes,
         step: &mut Step<'_, '_>,
-    ) -> Result<Option<(Vec<Given>, u64)>, MachineError> {
+    ) -> Result<Option<Vec<Given>>, MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(None) };
         let StreamState { gaps_end, redriven_end, next: end, .. } = *stream;
         let mut others = BTreeSet::new();
@@ -459,7 +472,7 @@ impl StreamTable {
         }
         let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
         let (scope, rules) = (step.scope, step.counters.rules);
-        let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.expiry_time);
+        let (by_key, now) = (found.by_key, step.expiry_time);
         let has_delays = stream.delayed_until > now;
         let needs_times = rules.has(Feature::DeferredRetries)
             && (stream.delayed_until.0 > 0 || found.backlog.has_ready());
@@ -518,7 +531,7 @@ impl StreamTable {
         if has_rate {
             self.note_control(ControlId::new(name, ControlKind::Consumer, consumer), step);
         }
-        Ok(Some((given, hold_ms)))
+        Ok(Some(given))
     }
 
     /// The timers that a new leader must start, as the effects that start them.
@@ -529,8 +542,10 @@ impl StreamTable {
                 found.controls.names().map(|(kind, it)| ControlId::new(stream, kind, it));
             all.extend(controls.map(StreamEffect::ControlDue));
             for (consumer, found) in &found.consumers {
-                let is_started = |token, place| {
-                    found.members().get(&place).is_some_and(|it| token <= it.progress.started)
+                let running_hold = |token, place| {
+                    let member =
+                        found.members().get(&place).filter(|it| token <= it.progress.started);
+                    member.map(|it| found.hold_of(it.worker)).filter(|hold_ms| *hold_ms > 0)
                 };
                 for (offset, open) in found.open() {
                     let delivery = |token| {
@@ -541,12 +556,9 @@ impl StreamTable {
                         State::Retrying { token, pause_ms } => {
                             Some(StreamEffect::Retrying { delivery: delivery(token), pause_ms })
                         }
-                        State::Held { token, place }
-                            if found.hold_ms > 0 && is_started(token, place) =>
-                        {
-                            let hold_ms = found.hold_ms;
-                            Some(StreamEffect::Held { delivery: delivery(token), hold_ms })
-                        }
+                        State::Held { token, place } => running_hold(token, place).map(|hold_ms| {
+                            StreamEffect::Held { delivery: delivery(token), hold_ms }
+                        }),
                         _ => None,
                     });
                 }

@@ -13,7 +13,7 @@ use crate::knobs;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::HeadReads;
 use crate::state_machine::StateMachine;
-use crate::stream::consumers::consumer::Consumer;
+use crate::stream::consumers::consumer::{Consumer, Open};
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::messages::origin::{Origin, redriven_for};
 use crate::stream::records::lookup::{Lookup, offset_of};
@@ -124,6 +124,8 @@ impl Listing<'_> {
             }
             job.due_at_ms = open.due.map(|due| due.0);
             job.worker = self.consumer.holder(open.offset).map(|worker| worker.lease);
+            let started_at = self.consumer.open().get(&open.offset).and_then(Open::started_at);
+            job.started_at_ms = started_at.map(|it| it.0);
             found.jobs.push(job);
         }
         // By the time of a further query, the cursor may have moved on again.
@@ -217,7 +219,7 @@ fn count_in(found: &mut FoundJobs, state: JobState) {
     }
 }
 
-pub(super) fn message_at(lookup: Lookup<'_>, offset: u64) -> Result<Message, MachineError> {
+pub(crate) fn message_at(lookup: Lookup<'_>, offset: u64) -> Result<Message, MachineError> {
     let stored = read_message(lookup.scope, lookup.reads, lookup.name, offset)?;
     Ok(decode(lookup.scope, offset, stored)?.0)
 }

@@ -47,19 +47,20 @@ impl StreamState {
         if self.is_deleted {
             return true;
         }
+        let end = self.max_age_at_head_ms().map(|age| stamp.0.saturating_add(age));
+        let is_too_old = end.is_some_and(|end| end <= now.0);
         match self.options.retention {
-            // Without a consumer nothing is settled.
-            Retention::Work => self.floor().is_some_and(|floor| first < floor),
+            // Without a consumer nothing is settled. Only dead letters can have a maximum age.
+            Retention::Work => is_too_old || self.floor().is_some_and(|floor| first < floor),
             Retention::Limits if self.restore() != Restore::Done => false,
             Retention::Limits => {
-                let end = self.max_age_at_head_ms().map(|age| stamp.0.saturating_add(age));
                 let is_too_large = match self.keeps_unread(rules) {
                     true => self.must_make_room(first, bytes),
                     false => bytes > self.options.max_bytes,
                 };
                 is_too_large
                     || self.options.max_messages.is_some_and(|max| count > max)
-                    || end.is_some_and(|end| end <= now.0)
+                    || is_too_old
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Read-only queries on streams.
 
+use atoll_api::stream_op::HeldDeliveries;
 use atoll_api::{
     Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Token,
     Worker,
@@ -267,6 +268,27 @@ impl StateMachine {
         }
     }
 
+    /// Returns the tokens of a worker's deliveries.
+    ///
+    /// # Errors
+    /// `NotFound` when the worker has left or never joined.
+    pub fn held_deliveries(
+        &self,
+        name: &Bytes,
+        consumer: &Bytes,
+        worker: Worker,
+    ) -> Result<HeldDeliveries, Failure> {
+        let stream = self.streams.live(name)?;
+        let found = stream.consumers.get(consumer);
+        let member = found.and_then(|found| Some((found, found.member(worker)?)));
+        let (found, member) = member.ok_or_else(|| not_joined(name, consumer, worker))?;
+        Ok(HeldDeliveries {
+            tokens: member.held.keys().copied().collect(),
+            started: member.progress.started,
+            is_over_limit: stream.controls.is_over_limit(consumer, found),
+        })
+    }
+
     /// Returns a worker's deliveries with tokens above `after`, in token order: about `bytes_max`
     /// bytes, but at least one if any exists.
     ///
@@ -304,7 +326,7 @@ impl StateMachine {
             }
             let open = found.open().get(offset);
             let (failures, is_suspect) = open.map_or((0, false), |it| (it.failures, it.is_suspect));
-            let (hold_ms, by_key) = (found.hold_ms, found.by_key);
+            let (hold_ms, by_key) = (found.hold_of(worker), found.by_key);
             deliveries.push(Delivery {
                 token: *token,
                 failures,

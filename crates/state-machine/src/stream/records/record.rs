@@ -1,5 +1,6 @@
 //! The keys and encoding of stream records: see `docs/formats/commands.md`.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use atoll_api::control_op::ControlKind;
@@ -21,7 +22,9 @@ use bytes::Bytes;
 use crate::keys::{self, Scope, Span};
 use crate::shares::{read_head, write_head};
 use crate::stream::consumers::backlog::Backlog;
-use crate::stream::consumers::consumer::{Consumer, Member, OFFSETS_PER_RECORD, Open, State};
+use crate::stream::consumers::consumer::{
+    Consumer, Member, OFFSETS_PER_RECORD, Open, State, WorkerOptions,
+};
 use crate::stream::consumers::delay::Delay;
 use crate::stream::consumers::progress::{Progress, Silence};
 use crate::stream::pull::state::PullState;
@@ -40,6 +43,8 @@ const VERSION_PULL_CONSUMER_WITH_BACKLOG: u8 = 5;
 /// It has the fields of version 4, its activity, and any deferred messages. Since format 7.
 const VERSION_PULL_CONSUMER_WITH_ACTIVITY: u8 = 6;
 const VERSION_REPORTING_WORKER: u8 = 2;
+/// Its options precede a record of an earlier version. Since format 8.
+const VERSION_WORKER_WITH_OPTIONS: u8 = 3;
 
 const READY: u8 = 0;
 const HELD: u8 = 1;
@@ -56,6 +61,10 @@ const SENT_DATED: u8 = 8;
 const ERROR: u8 = 9;
 /// Precedes the state of a postponed message, which is no suspect. Since format 7.
 const POSTPONED: u8 = 10;
+/// `HELD` after the time at which the program has begun it. Since format 8.
+const HELD_SINCE: u8 = 11;
+/// `RETRYING` after the tries of the worker at which it has failed. Since format 8.
+const RETRYING_WITH_TRIES: u8 = 12;
 
 /// Marks the dead letter of a message that is lost.
 const DAMAGED_HEADER: &str = "atoll-damaged";
@@ -213,11 +222,14 @@ pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
             w.varint(*aged_until);
         }
     }
-    if stream.rewrites > 0 || stream.name_bytes > 0 {
+    if stream.rewrites > 0 || stream.name_bytes > 0 || stream.has_changed_limits {
         w.varint(stream.rewrites);
     }
-    if stream.name_bytes > 0 {
+    if stream.name_bytes > 0 || stream.has_changed_limits {
         w.varint(stream.name_bytes);
+    }
+    if stream.has_changed_limits {
+        w.u8(1);
     }
     w.finish()
 }
@@ -259,6 +271,9 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     }
     if r.remaining() > 0 {
         stream.name_bytes = r.varint("bytes of names")?;
+    }
+    if r.remaining() > 0 {
+        stream.has_changed_limits = r.bool("whether the limits were changed")?;
     }
     r.finish("stream")?;
     if stream.first == 0 || stream.first > stream.next {
@@ -343,6 +358,9 @@ pub(crate) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
 
 pub(crate) fn encode_member(member: &Member) -> Vec<u8> {
     let (mut w, reports) = (Writer::default(), member.progress != Progress::WITHOUT_REPORTS);
+    if let Some(WorkerOptions { tries, hold_ms, is_runner }) = member.options {
+        w.u8(VERSION_WORKER_WITH_OPTIONS).varint(tries).varint(hold_ms).u8(u8::from(is_runner));
+    }
     member.worker.encode(w.u8(if reports { VERSION_REPORTING_WORKER } else { VERSION }));
     w.varint(member.prefetch);
     if reports {
@@ -355,10 +373,15 @@ pub(crate) fn encode_member(member: &Member) -> Vec<u8> {
     w.finish()
 }
 
-/// Returns the worker, its prefetch and its progress.
-pub(crate) fn decode_member(bytes: Bytes) -> Result<(Worker, u64, Progress), DecodeError> {
+/// Returns the worker without its messages.
+pub(crate) fn decode_member(bytes: Bytes) -> Result<Member, DecodeError> {
     let mut r = Reader::new(bytes);
-    let version = r.u8("worker version")?;
+    let (mut version, mut options) = (r.u8("worker version")?, None);
+    if version == VERSION_WORKER_WITH_OPTIONS {
+        let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
+        options = Some(WorkerOptions { tries, hold_ms, is_runner: r.bool("kind of worker")? });
+        version = r.u8("worker version")?;
+    }
     let (worker, prefetch) = (Worker::decode(&mut r)?, r.varint("prefetch")?);
     let progress = match version {
         VERSION => Progress::WITHOUT_REPORTS,
@@ -372,7 +395,7 @@ pub(crate) fn decode_member(bytes: Bytes) -> Result<(Worker, u64, Progress), Dec
         other => return Err(unknown("worker version", other)),
     };
     r.finish("worker")?;
-    Ok((worker, prefetch, progress))
+    Ok(Member { worker, prefetch, held: BTreeMap::new(), progress, options })
 }
 
 /// Returns the offsets in the keys of the records that hold these open messages.
@@ -410,6 +433,12 @@ fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
     }
     match open.state {
         State::Ready => w.u8(READY),
+        State::Held { token, place } if open.stamp > 0 => {
+            w.u8(HELD_SINCE).varint(open.stamp).varint(token.0).varint(place)
+        }
+        State::Retrying { token, pause_ms } if let Some(tries) = open.tries => {
+            w.u8(RETRYING_WITH_TRIES).varint(tries).varint(token.0).varint(pause_ms)
+        }
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
         State::Retrying { token, pause_ms } => w.u8(RETRYING).varint(token.0).varint(pause_ms),
         State::Spent => w.u8(SPENT),
@@ -455,11 +484,14 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
     let is_suspect = first == SUSPECT;
     let is_postponed = first == POSTPONED;
     let tag = if is_suspect || is_postponed { r.u8("state of a message")? } else { first };
-    let stamp = if tag == SENT_DATED { r.varint("message stamp")? } else { 0 };
+    let stamp = if matches!(tag, SENT_DATED | HELD_SINCE) { r.varint("message stamp")? } else { 0 };
+    let tries = (tag == RETRYING_WITH_TRIES).then(|| r.varint("tries")).transpose()?;
     let state = match tag {
         READY => State::Ready,
-        HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
-        RETRYING => {
+        HELD | HELD_SINCE => {
+            State::Held { token: Token(r.varint("token")?), place: r.varint("place")? }
+        }
+        RETRYING | RETRYING_WITH_TRIES => {
             State::Retrying { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? }
         }
         SPENT => State::Spent,
@@ -479,6 +511,7 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
         is_suspect,
         is_postponed,
         stamp,
+        tries,
         key: Bytes::new(),
     })
 }

@@ -14,6 +14,7 @@ use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
 use crate::stream::consumers::backlog;
+use crate::stream::consumers::consumer::Member;
 use crate::stream::consumers::delay::Delay;
 use crate::stream::messages::stored_ids;
 use crate::stream::state::StreamState;
@@ -45,8 +46,9 @@ impl StreamTable {
             }
             Place::Worker(name, consumer, place) => {
                 let found = stream.consumers.get_mut(&consumer).ok_or_else(orphan)?;
-                let (worker, prefetch, progress) = record::decode_member(value)?;
-                found.join(worker, prefetch, progress, place);
+                let Member { worker, prefetch, progress, options, .. } =
+                    record::decode_member(value)?;
+                found.join(worker, prefetch, progress, options, place);
                 found.changed_members.clear();
                 self.by_lease.entry(worker.lease).or_default().insert((name, consumer, worker));
             }

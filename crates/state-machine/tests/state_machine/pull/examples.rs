@@ -61,6 +61,7 @@ fn join(shard: &mut Shard, consumer: &'static str) -> Option<Code> {
         hold_ms,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     code(shard.run(Op::Stream(StreamOp::Join(join))))
 }

@@ -48,6 +48,7 @@ impl Shard {
             hold_ms,
             reports: true,
             may_lapse: false,
+            is_runner: false,
         };
         self.run(StreamOp::Join(change(join))).unwrap();
     }

@@ -110,6 +110,7 @@ pub(crate) fn plain_join(stream: Bytes, consumer: Bytes, worker: Worker, prefetc
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     }
 }
 

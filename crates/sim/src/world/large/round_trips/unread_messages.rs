@@ -31,6 +31,7 @@ fn join(caller: &mut Caller, shard: &Descriptor, consumer: &'static str, from: u
         hold_ms: None,
         reports: false,
         may_lapse: false,
+        is_runner: false,
     };
     let (stream, consumer, worker) = (join.stream.clone(), join.consumer.clone(), join.worker);
     call(caller, shard, StreamOp::Join(join)).unwrap();

@@ -31,6 +31,7 @@ pub(in crate::stream) struct Given {
     pub(in crate::stream) worker: Worker,
     /// Whether its hold begins now.
     pub(in crate::stream) is_started: bool,
+    pub(in crate::stream) hold_ms: u64,
 }
 
 impl Consumer {
@@ -58,6 +59,10 @@ impl Consumer {
         while let Some((_, place)) = self.free.first().copied() {
             if allowance <= 0 && !self.take_from_busy_worker(&mut allowance) {
                 break;
+            }
+            // Under a backlog, later messages would otherwise overtake those at a busy worker for good.
+            if rules.has(Feature::WorkerOptions) && self.deliverable.is_empty() {
+                self.take_from_busy_worker(&mut allowance);
             }
             if let Some(offset) = self.next_to_recall(self.next_deliverable(name, step), rules) {
                 let message = self.backlog.take(name, offset, step)?;
@@ -108,7 +113,12 @@ impl Consumer {
             let token = Token(step.counters.fence);
             self.set(offset, State::Held { token, place });
             let Member { worker, progress, .. } = self.members[&place];
-            given.push(Given { offset, token, worker, is_started: token <= progress.started });
+            let is_started = token <= progress.started;
+            if is_started && rules.has(Feature::WorkerOptions) {
+                self.note_start(offset, step.clock);
+            }
+            let hold_ms = self.hold_of(worker);
+            given.push(Given { offset, token, worker, is_started, hold_ms });
         }
         Ok(given)
     }

@@ -79,7 +79,7 @@ impl Consumer {
     ) -> bool {
         let rules = step.counters.rules;
         self.shorten_keys(rules);
-        let open = self.open.get(&offset).filter(|it| !self.is_last_try(it.failures));
+        let open = self.open.get(&offset).filter(|_| !self.had_last_try(offset));
         let Some(Open { key, failures, is_suspect, .. }) = open.cloned() else { return false };
         let now = Now::of(step);
         let delay = pause.begin(now, rules);

@@ -41,6 +41,12 @@ impl Open {
         !self.is_postponed && (self.failures > 0 || self.is_suspect)
     }
 
+    /// When its worker's program has begun it, if that is known.
+    pub(crate) fn started_at(&self) -> Option<Timestamp> {
+        let is_known = self.stamp > 0 && matches!(self.state, State::Held { .. });
+        is_known.then_some(Timestamp(self.stamp))
+    }
+
     fn job_state(&self) -> JobState {
         match self.state {
             State::Ready => JobState::Waiting,
@@ -58,10 +64,16 @@ impl Consumer {
         Some(self.members.get(&place)?.worker)
     }
 
+    /// The first message in memory that only waits for a program, perhaps at its worker.
+    pub(crate) fn first_waiting(&self) -> Option<u64> {
+        let at_workers = self.members.values().flat_map(|it| it.held_after(it.progress.started));
+        at_workers.map(|(_, offset)| offset).chain(self.deliverable.first().copied()).min()
+    }
+
     /// Whether a message is about to become a dead letter.
     pub(crate) fn has_no_try_left(&self, offset: u64) -> bool {
         self.open.get(&offset).is_some_and(|open| match open.state {
-            State::Retrying { .. } => self.is_last_try(open.failures),
+            State::Retrying { .. } => self.had_last_try(offset),
             state => state == State::Spent,
         })
     }
@@ -145,6 +157,31 @@ impl Consumer {
         })
     }
 
+    /// The state of one message, unless it is settled or not yet opened.
+    pub(crate) fn open_job(
+        &self,
+        lookup: Lookup<'_>,
+        offset: u64,
+    ) -> Result<Option<OpenJob>, MachineError> {
+        match self.open.get(&offset) {
+            Some(open) => Ok(Some(self.job_in_memory(offset, open))),
+            None => Ok(self.backlog.get(lookup, offset)?.map(deferred_job)),
+        }
+    }
+
+    fn job_in_memory(&self, offset: u64, open: &Open) -> OpenJob {
+        let due = if let State::Delayed { due, .. } = open.state { Some(due) } else { None };
+        let (error, state) = (self.errors.get(&offset).cloned(), open.job_state());
+        OpenJob {
+            offset,
+            state,
+            failures: open.failures,
+            is_postponed: open.is_postponed,
+            due,
+            error,
+        }
+    }
+
     /// A bounded number of open messages from an offset on, and the offset of the next one. Without
     /// `backlog`, only those in memory.
     pub(crate) fn open_jobs(
@@ -154,32 +191,25 @@ impl Consumer {
     ) -> Result<(Vec<OpenJob>, Option<u64>), MachineError> {
         let mut all = Vec::new();
         for (&offset, open) in self.open.range(from..).take(knobs::jobs_looked_at_max() + 1) {
-            let due = if let State::Delayed { due, .. } = open.state { Some(due) } else { None };
-            let error = self.errors.get(&offset).cloned();
-            all.push(OpenJob {
-                offset,
-                state: open.job_state(),
-                failures: open.failures,
-                is_postponed: open.is_postponed,
-                due,
-                error,
-            });
+            all.push(self.job_in_memory(offset, open));
         }
         let deferred = backlog.into_iter().flat_map(|lookup| self.backlog.messages(lookup, from));
         for message in deferred.take(knobs::jobs_looked_at_max() + 1) {
-            let message = message?;
-            let state = match message.wait {
-                None => JobState::Waiting,
-                Some(_) if message.is_retrying() => JobState::Retrying,
-                Some(_) => JobState::Delayed,
-            };
-            let Deferred { offset, failures, wait, is_postponed, error, .. } = message;
-            let due = wait.map(|it| it.due());
-            all.push(OpenJob { offset, state, failures, due, is_postponed, error });
+            all.push(deferred_job(message?));
         }
         all.sort_by_key(|it| it.offset);
         let next = all.get(knobs::jobs_looked_at_max()).map(|it| it.offset);
         all.truncate(knobs::jobs_looked_at_max());
         Ok((all, next))
     }
+}
+
+fn deferred_job(message: Deferred) -> OpenJob {
+    let state = match message.wait {
+        None => JobState::Waiting,
+        Some(_) if message.is_retrying() => JobState::Retrying,
+        Some(_) => JobState::Delayed,
+    };
+    let Deferred { offset, failures, wait, is_postponed, error, .. } = message;
+    OpenJob { offset, state, failures, due: wait.map(|it| it.due()), is_postponed, error }
 }
