@@ -42,6 +42,7 @@ from .errors import (
     Conflict,
     Error,
     InvalidArgument,
+    JobFailed,
     NeverRetry,
     NotFound,
     OutOfBounds,
@@ -52,12 +53,16 @@ from .errors import (
     Unavailable,
 )
 from .values import (
+    Backoff,
     CacheStats,
     ConsumerControl,
     ConsumerInfo,
     Entry,
     Event,
     JobOutcome,
+    JobStatus,
+    Joined,
+    JoinOptions,
     Message,
     Published,
     PublishedJob,
@@ -75,6 +80,7 @@ from .values import (
 
 __all__ = [
     "AlreadyExists",
+    "Backoff",
     "Cache",
     "CacheStats",
     "Client",
@@ -98,6 +104,10 @@ __all__ = [
     "HeldLock",
     "InvalidArgument",
     "Job",
+    "JobFailed",
+    "JobStatus",
+    "JoinOptions",
+    "Joined",
     "Keyspace",
     "Leader",
     "Lease",

@@ -1,12 +1,13 @@
 """Checks the arguments that the native module does not get as they are."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 from .values import Data, Seconds
 
 T = TypeVar("T")
+Traceparent: TypeAlias = Callable[[], str | None]
 # The longest time that the native module takes.
 SECONDS_MAX = 100 * 365 * 24 * 3600
 
@@ -37,7 +38,7 @@ def due_time(at: datetime, delay: Seconds) -> float:
     return max(0, at.timestamp() + 5e-7)
 
 
-def postponement(delay: Seconds | None, at: datetime | None) -> tuple[Seconds, float | None]:
+def postponement(delay: Seconds | None, at: datetime | None) -> tuple[float, float | None]:
     """The arguments of a native `postpone`."""
     if (delay is None) == (at is None):
         raise ValueError("give either a delay or the time `at`")
@@ -51,7 +52,17 @@ def postponement(delay: Seconds | None, at: datetime | None) -> tuple[Seconds, f
     return seconds, None
 
 
-def naming(name: Data | None, keep_existing: bool) -> tuple[Data, bool] | None:
+def naming(name: Data | None, keep_existing: bool, keep: Seconds | None) -> tuple[Data, bool, Seconds | None] | None:
     if name is None and keep_existing:
         raise ValueError("keep_existing needs a name")
-    return None if name is None else (name, keep_existing)
+    if name is None and keep is not None:
+        raise ValueError("keep needs a name")
+    return None if name is None else (name, keep_existing, keep)
+
+
+def traced(headers: list[tuple[str, Data]], traceparent: Traceparent | None) -> list[tuple[str, Data]]:
+    """Adds the header of the present span, unless there is one."""
+    if traceparent is None or any(name == "traceparent" for name, _ in headers):
+        return headers
+    span = traceparent()
+    return [*headers, ("traceparent", span)] if span else headers

@@ -1,6 +1,6 @@
 """The exceptions of calls to a cluster, and those with which a handler decides about its job."""
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Literal
 
 from ._arguments import postponement
@@ -61,6 +61,10 @@ class ConcurrentValues(PreconditionFailed):
     """A get or scan has found a leaderless key with differing values. `versions` reads them all."""
 
 
+class JobFailed(PreconditionFailed):
+    """The job whose result was awaited has failed for good, or was cancelled."""
+
+
 class Compacted(Error):
     """The history that a watch or snapshot needs was removed."""
 
@@ -86,11 +90,24 @@ class NeverRetry(Exception):
 
 
 class RetryLater(Exception):
-    """A handler raises it to have its job come again after `delay` or `at` a time, without using a try."""
+    """A handler raises it to have its job come again after `delay` or `at` a time, without using a try.
+
+    A delay below zero counts as 0.
+    """
 
     def __init__(self, delay: Seconds | None = None, *, at: datetime | None = None) -> None:
-        self._due = postponement(delay, at)
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+        is_past = isinstance(seconds, int | float) and seconds < 0
+        self._due = postponement(0 if is_past else delay, at)
         super().__init__(delay if at is None else at)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default would call the constructor, and pass `at` as the delay.
+        return _unpickle, (type(self), self.args), self.__dict__
+
+
+def _unpickle(kind: type[RetryLater], arguments: tuple[object, ...]) -> RetryLater:
+    return kind.__new__(kind, *arguments)
 
 
 _CLASSES: dict[str, type[Error]] = {

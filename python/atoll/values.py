@@ -1,8 +1,9 @@
 """Arguments and results that the blocking and the asyncio API share."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 """A key, value or name. Text is stored as UTF-8; results are always bytes."""
@@ -10,6 +11,8 @@ Data: TypeAlias = str | bytes | bytearray | memoryview
 Seconds: TypeAlias = float | timedelta
 
 QueuedJobState: TypeAlias = Literal["waiting", "delayed", "in_progress", "retrying", "dead"]
+
+JobState: TypeAlias = Literal["waiting", "delayed", "in_progress", "retrying", "done", "failed", "cancelled"]
 
 
 class Entry(NamedTuple):
@@ -151,7 +154,10 @@ class PublishedJob:
 
 @dataclass(frozen=True)
 class QueuedJob:
-    """A job that a consumer has not finished. `worker` is the session that has it, and `due_at` is its next time."""
+    """A job that a consumer has not finished.
+
+    `worker` is the session that has it, and `started_at` is when that one began it. `due_at` is its next time.
+    """
 
     id: str
     state: QueuedJobState
@@ -161,6 +167,7 @@ class QueuedJob:
     worker_host: str | None
     message: Message
     due_at: datetime | None
+    started_at: datetime | None = None
 
 
 @dataclass(frozen=True)
@@ -180,6 +187,57 @@ class JobOutcome:
 
     def __bool__(self) -> bool:
         return self.status == "done"
+
+
+@dataclass(frozen=True)
+class Backoff:
+    """The pause after a job's first failure, which doubles with each further one.
+
+    Attributes:
+        max: The longest pause; by default an hour, or `first` if that is longer.
+        jitter: 0 to 1. A random part of each pause, up to this one, is left out.
+    """
+
+    first: Seconds = 1
+    max: Seconds | None = None
+    jitter: float = 0
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """What has become of a named job.
+
+    Attributes:
+        progress: What its handler has reported last, until the job has ended.
+        result: What its handler has returned, once the job is done.
+        error: Its last error.
+    """
+
+    state: JobState
+    progress: Any
+    result: Any
+    error: str | None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job is done, has failed for good or was cancelled."""
+        return self.state in ("done", "failed", "cancelled")
+
+
+class Joined(NamedTuple):
+    """The last job of a join has waited for so many `jobs`, of which `dead` have died or were cancelled."""
+
+    jobs: int
+    dead: int
+
+
+class JoinOptions(TypedDict, total=False):
+    """The options of all jobs for which a join waits, as in `Stream.publish_job`."""
+
+    key: Data
+    headers: Mapping[str, Data] | None
+    tries: int | None
+    backoff: Backoff | None
 
 
 class StreamControls(NamedTuple):

@@ -17,6 +17,9 @@ pub(crate) struct Data(pub(crate) Bytes);
 #[derive(Clone, Copy)]
 pub(crate) struct Seconds(pub(crate) Duration);
 
+/// An `atoll.Backoff`.
+pub(crate) struct Backoff(pub(crate) atoll_client::Backoff);
+
 /// A prefix, a start and an end; a key is in the range if it satisfies those that are given.
 #[derive(FromPyObject)]
 pub(crate) struct Range<'py>(Bound<'py, PyAny>, Bound<'py, PyAny>, Bound<'py, PyAny>);
@@ -64,6 +67,24 @@ impl Seconds {
     /// Rounded up, so that a short time does not become none.
     pub(crate) fn millis(self) -> u64 {
         self.0.as_nanos().div_ceil(1_000_000) as u64
+    }
+}
+
+impl FromPyObject<'_, '_> for Backoff {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        if !value.hasattr("jitter")? {
+            let kind = value.get_type().name()?;
+            return Err(PyTypeError::new_err(format!("expected atoll.Backoff, got {kind}")));
+        }
+        let Seconds(first) = value.getattr("first")?.extract()?;
+        let max: Option<Seconds> = value.getattr("max")?.extract()?;
+        let max = max.map_or(first.max(atoll_client::Backoff::default().max), |it| it.0);
+        let jitter = value.getattr("jitter")?.extract()?;
+        let backoff = atoll_client::Backoff { first, max, jitter };
+        backoff.check().map_err(|failure| exception(value.py(), failure))?;
+        Ok(Self(backoff))
     }
 }
 

@@ -33,7 +33,7 @@ mod _native {
         mapreduce::Job,
         process::runtime_socket,
         runner::{Handling, Runner, work},
-        streams::Stream,
+        streams::{JobStatus, Stream},
         transaction::{Attempts, Cancellation, Publication, Transaction},
     };
 }

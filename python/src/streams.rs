@@ -4,20 +4,23 @@ use std::time::UNIX_EPOCH;
 
 use atoll_client::json::describe_timing;
 use atoll_client::{
-    Bytes, ConsumerControl, ConsumerInfo, ConsumerLimits, Header, JobOutcome, Message, NamedJob,
-    NewMessage, QueuedJob, QueuedJobId, QueuedJobState, Retention, Schedule, ScheduleStatus,
-    StreamOptions, StreamPosition, StreamStatus, StreamUpdate,
+    Bytes, Code, ConsumerControl, ConsumerInfo, ConsumerLimits, Failure, Happened, Header,
+    JobOutcome, Message, NamedJob, NewMessage, QueuedJob, QueuedJobId, QueuedJobState, Retention,
+    Schedule, ScheduleStatus, StreamOptions, StreamPosition, StreamStatus, StreamUpdate,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Data, Seconds, choose, exception, set};
+use crate::convert::{Backoff, Data, Seconds, choose, exception, set};
 use crate::cursor::{Cursor, Source};
 use crate::process::Owned;
 
 #[pyclass(frozen)]
 pub(crate) struct Stream(pub(crate) Owned<atoll_client::Stream>);
+
+#[pyclass(frozen)]
+pub(crate) struct JobStatus(atoll_client::JobStatus);
 
 /// The id of a job, from its text.
 pub(crate) struct JobName(pub(crate) QueuedJobId);
@@ -89,16 +92,19 @@ impl FromPyObject<'_, '_> for Publish {
     type Error = PyErr;
 
     fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        type Arguments = (Data, Data, Option<Data>, Vec<(Data, Data)>, Seconds);
-        let (body, key, id, headers, delay): Arguments = value.extract()?;
-        Ok(Self(NewMessage {
+        type Headers = Vec<(Data, Data)>;
+        type Arguments = (Data, Data, Option<Data>, Headers, Seconds, Option<u64>, Option<Backoff>);
+        let (body, key, id, headers, delay, tries, backoff): Arguments = value.extract()?;
+        let message = NewMessage {
             subject: Bytes::new(),
             key: key.0,
             id: id.map(Bytes::from),
             headers: headers.into_iter().map(|(name, value)| (name.0, value.0)).collect(),
             body: body.0,
             delay_ms: delay.millis(),
-        }))
+        };
+        let message = set(message, tries, NewMessage::with_tries);
+        Ok(Self(set(message, backoff, |it, backoff| it.with_backoff(backoff.0))))
     }
 }
 
@@ -112,14 +118,15 @@ impl FromPyObject<'_, '_> for JobName {
     }
 }
 
-/// The name of a job, and whether a waiting job of that name stays.
+/// The name of a job, whether a waiting job of that name stays, and how long its outcome is kept.
 #[derive(FromPyObject)]
-pub(crate) struct Naming(Data, bool);
+pub(crate) struct Naming(Data, bool, Option<Seconds>);
 
 impl Naming {
     /// `at` counts from 1970.
     pub(crate) fn job(self, message: Publish, at: Option<Seconds>) -> NamedJob {
         let job = set(NamedJob::new(self.0, message.0), at, |it, at| it.at(UNIX_EPOCH + at.0));
+        let job = set(job, self.2, |it, time| it.keep(time.0));
         if self.1 { job.keep_existing() } else { job }
     }
 }
@@ -150,6 +157,15 @@ fn schedule(it: ScheduleStatus) -> ScheduleFields {
         it.next.into_iter().map(|it| it.time).collect(),
         (it.name, when, it.published, it.skipped, it.problem),
     )
+}
+
+#[pymethods]
+impl JobStatus {
+    /// The fields of `atoll.JobStatus`, with the progress and the result as they are stored.
+    fn fields(&self) -> (String, Option<Bytes>, Bytes, Option<String>) {
+        let it = self.0.clone();
+        (it.state.name().to_owned(), it.progress, it.result, it.error)
+    }
 }
 
 #[pymethods]
@@ -284,6 +300,10 @@ impl Stream {
         self.0.call(|it| async move { it.cancel_job(job.0).await.map(outcome) })
     }
 
+    fn force_cancel_job(&self, job: JobName) -> PyResult<Call> {
+        self.0.call(|it| async move { it.force_cancel_job(job.0).await.map(outcome) })
+    }
+
     fn cancel_named_job(&self, name: Data) -> PyResult<Call> {
         self.0.call(|it| async move { it.cancel_named_job(name).await.map(outcome) })
     }
@@ -317,6 +337,41 @@ impl Stream {
         })
     }
 
+    fn publish_join(
+        &self,
+        id: Data,
+        jobs: Vec<Publish>,
+        last_stream: &Self,
+        last: Publish,
+        naming: Naming,
+    ) -> PyResult<Call> {
+        let jobs = jobs.into_iter().map(|it| it.0).collect();
+        let last_stream = last_stream.0.get()?.clone();
+        let last = naming.job(last, None);
+        self.0.call(|it| async move { it.publish_join(id, jobs, &last_stream, last).await })
+    }
+
+    fn job_status(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.job_status(name.0).await?.map(JobStatus)) })
+    }
+
+    fn next_job_status(&self, name: Data, known: &JobStatus) -> PyResult<Call> {
+        let known = known.0.clone();
+        self.0
+            .call(|it| async move { Ok(it.next_job_status(name.0, &known).await?.map(JobStatus)) })
+    }
+
+    fn job_result(&self, name: Data, timeout: Option<Seconds>) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let result = it.job_result(name.0.clone());
+            let Some(Seconds(limit)) = timeout else { return result.await };
+            tokio::time::timeout(limit, result).await.unwrap_or_else(|_| {
+                let text = format!("job {} has not ended within {limit:?}", name.0.escape_ascii());
+                Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
+            })
+        })
+    }
+
     /// The fields of each `atoll.QueuedJob`, and the start of the next page.
     fn list_jobs(
         &self,
@@ -337,7 +392,7 @@ impl Stream {
                 worker,
                 it.worker_host,
             );
-            (fields, message(it.message, it.id.partition), it.due_at_ms)
+            (fields, message(it.message, it.id.partition), it.due_at_ms, it.started_at_ms)
         };
         self.0.call(|it| async move {
             let page = it.list_jobs(consumer, state, start.map(|it| it.0), limit).await?;

@@ -5,6 +5,7 @@ import contextlib
 import ctypes
 import logging.handlers
 import os
+import pickle
 import queue
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import sys
 import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -92,13 +94,13 @@ def test_handler_that_would_not_run_acknowledges_nothing(jobs):
     def generator(job):
         yield
 
-    for wrong in (coroutine, None):
+    for wrong in (coroutine, generator, None):
         with pytest.raises(TypeError, match="handler"):
             jobs.work(wrong)
     with pytest.raises(TypeError, match="concurency"):
         jobs.work(print, concurency=2)
     errors = queue.Queue()
-    for handler in (generator, lambda job: coroutine(job)):
+    for handler in (lambda job: generator(job), lambda job: coroutine(job)):
         jobs.publish("1")
         with jobs.work(handler, tries=1, on_error=lambda error, _: errors.put(error)):
             assert isinstance(errors.get(timeout=LONG), TypeError)
@@ -204,6 +206,157 @@ def test_handler_that_keeps_the_gil_and_the_loop_for_longer_than_the_ttl_keeps_i
 
     asyncio.run(main())
     assert (jobs.count(), errors) == (0, [])
+
+
+def test_postponement_survives_pickling():
+    for later in (atoll.RetryLater(at=datetime.now(UTC)), atoll.RetryLater(5), atoll.RetryLater(timedelta(seconds=-1))):
+        copy = pickle.loads(pickle.dumps(later))
+        assert (type(copy), copy.args, copy._due) == (atoll.RetryLater, later.args, later._due)
+
+
+def test_group_that_holds_only_verdicts_is_unwrapped(jobs):
+    groups = {
+        b"later": [atoll.RetryLater(1), ExceptionGroup("inner", [atoll.RetryLater(86400)])],
+        b"never": [atoll.RetryLater(1), atoll.NeverRetry("no such user")],
+        b"mixed": [atoll.NeverRetry("no such user"), OSError()],
+    }
+    errors = queue.Queue()
+
+    def handle(job):
+        raise ExceptionGroup("tasks", groups[job.body])
+
+    for body in groups:
+        jobs.publish(body)
+    with jobs.work(handle, backoff=atoll.Backoff(600), on_error=lambda error, _: errors.put(type(error))):
+        assert [errors.get(timeout=LONG) for _ in range(2)] == [atoll.NeverRetry, ExceptionGroup]
+    [delayed], [dead], [retrying] = (jobs.list_jobs("workers", it).jobs for it in ("delayed", "dead", "retrying"))
+    assert delayed.due_at > datetime.now(UTC) + timedelta(hours=23)
+    assert (dead.message.body, retrying.message.body) == (b"never", b"mixed")
+
+
+def test_on_error_gets_the_exceptions_of_the_handler_and_of_on_dead(keys, jobs):
+    raised, errors = [], queue.Queue()
+
+    def handle(job):
+        raised.append(caught(lambda: keys.put("k" * 70_000, "1")))
+        raise raised[-1]
+
+    def on_dead(tx, job, error):
+        raised.append(KeyError(error))
+        raise raised[-1]
+
+    jobs.publish("1")
+    with jobs.work(handle, on_dead=on_dead, on_error=lambda error, _: errors.put(error)):
+        assert [errors.get(timeout=LONG) for _ in range(2)] == raised
+    [dead] = jobs.list_jobs("workers", "dead").jobs
+    assert (dead.failures, dead.last_error.count("code too_large")) == (1, 1)
+
+
+def test_conflict_repeats_the_handler_without_a_try_or_a_report(keys, jobs):
+    errors = []
+
+    def handle(tx, job):
+        first = tx.get(keys, "a")
+        if first is None:
+            keys.put_many({"a": "1", "z": "1"})
+        if first != tx.get(keys, "z"):
+            raise atoll.NeverRetry("this follows from inconsistent reads")
+        return int(first)
+
+    jobs.publish_job("1", name="n", keep=LONG)
+    with jobs.work_in_transaction(handle, tries=1, on_error=lambda *it: errors.append(it)):
+        assert jobs.job_result("n", LONG) == 1
+    assert errors == []
+
+
+@pytest.mark.parametrize("waits_in", ["handler", "on_dead"])
+def test_cancel_of_all_tasks_uses_no_try(cluster, keys, jobs, waits_in):
+    async def main():
+        begun = asyncio.Barrier(5)
+
+        async def wait(*_):
+            await begun.wait()
+            await asyncio.Event().wait()
+
+        async with atoll.aio.connect(cluster.endpoints, timeout=LONG) as db:
+            stream = db.keyspace(keys.name).stream("jobs")
+            handler = wait if waits_in == "handler" else lambda _: 1 / 0
+            runner = await stream.work(handler, concurrency=4, tries=1, on_dead=wait, on_error=lambda *_: None)
+            await begun.wait()
+            tasks = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await runner.wait()
+
+    for body in "1234":
+        jobs.publish(body)
+    asyncio.run(main())
+    assert (jobs.count(), jobs.count_jobs("workers")["dead"]) == (4, 0)
+
+
+def test_lost_job_keeps_its_slot_until_its_thread_has_ended(cluster, keys, jobs):
+    events, released = [], threading.Event()
+
+    async def main():
+        told, done = asyncio.Event(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+
+        def convert(job):
+            job.cancelled.wait(LONG)
+            loop.call_soon_threadsafe(told.set)
+            released.wait(LONG)
+            events.append("thread has ended")
+
+        async def handle(job):
+            if job.body == b"next":
+                events.append("next job")
+                return done.set()
+            try:
+                await asyncio.to_thread(convert, job)
+            except asyncio.CancelledError:
+                events.append("cancelled")
+                raise
+
+        async with atoll.aio.connect(cluster.endpoints, timeout=LONG) as db:
+            stream = db.keyspace(keys.name).stream("jobs")
+            async with stream.work(handle, hold=1, tries=1, on_error=lambda *_: None):
+                await told.wait()
+                with pytest.raises(atoll.JobFailed):
+                    await stream.job_result("slow", LONG)
+                released.set()
+                await done.wait()
+
+    jobs.publish_job("slow", name="slow", keep=LONG)
+    jobs.publish("next")
+    asyncio.run(main())
+    assert events == ["thread has ended", "cancelled", "next job"]
+
+
+@pytest.mark.parametrize("threads", [0, 2])
+def test_runner_goes_on_with_the_threads_that_it_has(jobs, monkeypatch, threads):
+    # Two more dispatch the jobs and report the errors.
+    allowed = threading.Semaphore(threads + 2)
+    start_thread = atoll.blocking._tasks._start_thread
+    refused, done = threading.Event(), queue.Queue()
+
+    def start_if_allowed(function):
+        if not allowed.acquire(blocking=False):
+            refused.set()
+            raise RuntimeError("can't start new thread")
+        start_thread(function)
+
+    monkeypatch.setattr(atoll.blocking._tasks, "_start_thread", start_if_allowed)
+    for body in range(12):
+        jobs.publish(str(body))
+    runner = jobs.work(lambda _: done.put(refused.wait(LONG)), concurrency=8, tries=1)
+    if threads == 0:
+        with pytest.raises(RuntimeError, match="can't start new thread"):
+            runner.wait()
+    else:
+        assert all(done.get(timeout=LONG) for _ in range(12))
+        runner.stop()
+    assert (jobs.count(), jobs.count_jobs("workers")["dead"]) == (0 if threads else 12, 0)
 
 
 PROGRAMS = {

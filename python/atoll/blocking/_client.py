@@ -7,10 +7,11 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Literal, TypeVar, Unpack
 
 from .. import _native
-from .._arguments import header_pairs
+from .._arguments import Traceparent, header_pairs
 from .._causes import reason_text
 from .._process import Outbox
 from ..errors import Error
@@ -22,7 +23,7 @@ from ._run import opening, run
 from ._runner import Handler, Runner, RunningJob, WorkOptions, start_runner
 from ._streams import Delivery, Stream
 from ._subjects import Subscription
-from ._transaction import Transaction, in_transaction, transact
+from ._transaction import Transaction, transact
 
 T = TypeVar("T")
 
@@ -35,6 +36,7 @@ def connect(
     user: str | None = None,
     password: str | None = None,
     region: str | None = None,
+    traceparent: Traceparent | None = None,
 ) -> "Client":
     """Connects to a cluster through any of its nodes.
 
@@ -46,7 +48,11 @@ def connect(
         timeout: The limit of each call, with its retries.
         tls_dir: A folder with ca.crt, and with tls.crt and tls.key for a client certificate.
         region: Where this program runs; reads prefer its replicas. By default that of the fastest endpoint.
+        traceparent: Returns the present span, or None. That becomes the header "traceparent" of each message that is
+            published to a stream without one.
     """
+    if traceparent is not None and not callable(traceparent):
+        raise TypeError(f"traceparent must be a function, not {type(traceparent).__name__}")
     if endpoints is None:
         endpoints = os.environ.get("ATOLL_ENDPOINTS") or "127.0.0.1:7400"
     seeds = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
@@ -61,13 +67,14 @@ def connect(
         raise ValueError("a password needs a user")
     tls_dir = tls_dir or os.environ.get("ATOLL_TLS_DIR") or None
     region = region or os.environ.get("ATOLL_REGION") or None
-    return opening(_native.connect(seeds, timeout, tls_dir, login, region), Client)
+    return opening(_native.connect(seeds, timeout, tls_dir, login, region), partial(Client, traceparent=traceparent))
 
 
 class Client(Resource):
     """A connection to all nodes of a cluster. Threads and tasks may share it; a forked process needs its own."""
 
-    def __init__(self, native: _native.Client) -> None:
+    def __init__(self, native: _native.Client, traceparent: Traceparent | None = None) -> None:
+        self._traceparent = traceparent
         self._open: _native.Client | None = native
         self._outbox: Outbox | None = None
 
@@ -113,7 +120,7 @@ class Client(Resource):
         `copies` is how many replicas of a leaderless one must respond. The default, "auto", is a majority, or fewer
         in a partition. "local" is a majority of those in this region.
         """
-        return Keyspace(self._native.keyspace(name, copies), name)
+        return Keyspace(self._native.keyspace(name, copies), name, self._traceparent)
 
     def create_keyspace(
         self,
@@ -183,7 +190,7 @@ class Client(Resource):
         **options: Unpack[WorkOptions],
     ) -> Runner:
         """As `Stream.work_in_transaction`, for several streams as in `work`."""
-        return start_runner(streams, in_transaction(handler), options)
+        return start_runner(streams, handler, options, in_transaction=True)
 
     def snapshot(self, *keyspaces: str, as_of: datetime | timedelta | None = None) -> Snapshot:
         """Takes a view of these keyspaces at one moment, while writes continue.

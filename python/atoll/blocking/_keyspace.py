@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any
 
 from .. import _native
+from .._arguments import Traceparent
 from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart, Versions, Written
 from ._feed import Feed, Resource
 from ._locks import Election, HeldLock, Lease, Semaphore, native_lease, native_lock
@@ -20,8 +21,9 @@ class Keyspace:
     but excluding `end`; each of the three is optional.
     """
 
-    def __init__(self, native: _native.Keyspace, name: str) -> None:
+    def __init__(self, native: _native.Keyspace, name: str, traceparent: Traceparent | None = None) -> None:
         self._native = native
+        self._traceparent = traceparent
         self.name = name
         self._guards: tuple[HeldLock, ...] = ()
 
@@ -40,7 +42,7 @@ class Keyspace:
         return self._derive(self._native.guarded_by(native_lock(held)), held)
 
     def _derive(self, native: _native.Keyspace, *guards: HeldLock) -> "Keyspace":
-        derived = Keyspace(native, self.name)
+        derived = Keyspace(native, self.name, self._traceparent)
         derived._guards = self._guards + guards
         return derived
 
@@ -187,7 +189,7 @@ class Keyspace:
 
     def stream(self, name: Data) -> Stream:
         """Returns a stream, without a request."""
-        return Stream(self._native.stream(name), self.name, name, self._guards)
+        return Stream(self._native.stream(name), self.name, name, self._guards, self._traceparent)
 
 
 def _pairs(given: Any) -> Iterator[tuple[Data, Data]]:

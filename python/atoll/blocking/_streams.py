@@ -2,20 +2,24 @@
 """Durable streams and work queues."""
 
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack
 
 from .. import _native
-from .._arguments import check_not_negative, due_time, having, header_pairs, naming, postponement
+from .._arguments import Traceparent, check_not_negative, due_time, having, header_pairs, naming, postponement, traced
 from .._causes import reason_text
-from ..errors import Error
+from .._outcomes import from_json, status_of
+from ..errors import Error, JobFailed, NotFound, PreconditionFailed
 from ..values import (
+    Backoff,
     ConsumerControl,
     ConsumerInfo,
     Data,
     JobOutcome,
+    JobStatus,
+    JoinOptions,
     Message,
     Published,
     PublishedJob,
@@ -42,11 +46,32 @@ T = TypeVar("T")
 class Stream:
     """A durable sequence of messages."""
 
-    def __init__(self, native: _native.Stream, keyspace: str, name: Data, guards: tuple[HeldLock, ...] = ()) -> None:
+    def __init__(
+        self,
+        native: _native.Stream,
+        keyspace: str,
+        name: Data,
+        guards: tuple[HeldLock, ...] = (),
+        traceparent: Traceparent | None = None,
+    ) -> None:
+        self._traceparent = traceparent
         self._guards = guards
         self._native = native
         self.keyspace = keyspace
         self.name = name
+
+    def _message(
+        self,
+        body: Data,
+        key: Data = "",
+        id: Data | None = None,
+        headers: Mapping[str, Data] | None = None,
+        delay: Seconds = 0,
+        tries: int | None = None,
+        backoff: Backoff | None = None,
+    ) -> "_native._Publish":
+        check_not_negative(tries=tries)
+        return body, key, id, traced(header_pairs(headers), self._traceparent), delay, tries, backoff
 
     def create(
         self,
@@ -59,6 +84,8 @@ class Stream:
         partitions: int | None = None,
     ) -> None:
         """Creates the stream, unless it exists with these options.
+
+        A limit that is left out matches any, and so does every limit after an `update`.
 
         Args:
             work: Keeps a message until it is acknowledged, and refuses new ones at the limits. Otherwise the oldest
@@ -147,7 +174,7 @@ class Stream:
             overlap: Whether an occurrence is published while the last one is unacknowledged.
             grace: How far it may fall behind before that counts as an outage.
         """
-        message = (body, key, None, header_pairs(headers), 0)
+        message = (body, key, None, header_pairs(headers), 0, None, None)
         timing = {"every": every, "cron": cron, "time_zone": time_zone}
         options = {"missed": missed, "overlap": overlap, "grace": grace, **timing}
         return schedule_info(*run(self._native.set_schedule(name, message, options)))
@@ -197,7 +224,7 @@ class Stream:
         delay: Seconds = 0,
     ) -> Published:
         """Appends a message durably. A recent `id` is not appended again; consumers get the message after `delay`."""
-        return Published(*run(self._native.publish((body, key, id, header_pairs(headers), delay))))
+        return Published(*run(self._native.publish(self._message(body, key, id, headers, delay))))
 
     def publish_job(
         self,
@@ -210,6 +237,9 @@ class Stream:
         at: datetime | None = None,
         name: Data | None = None,
         keep_existing: bool = False,
+        keep: Seconds | None = None,
+        tries: int | None = None,
+        backoff: Backoff | None = None,
     ) -> PublishedJob:
         """As `publish`, and returns the job's id. It is due after `delay`, or `at` a time; without a zone, a local one.
 
@@ -218,10 +248,77 @@ class Stream:
         Args:
             name: The job replaces the waiting jobs of this name in a work stream.
             keep_existing: A waiting job of that name stays instead, and this one is a duplicate.
+            keep: The job's progress and outcome are stored under its name for so long; see `job_status`.
+            tries: Replaces this option of the runner.
+            backoff: Replaces this option of the runner.
         """
-        message = (body, key, id, header_pairs(headers), delay)
+        message = self._message(body, key, id, headers, delay, tries, backoff)
         due = None if at is None else due_time(at, delay)
-        return PublishedJob(*run(self._native.publish_job(message, due, naming(name, keep_existing))))
+        return PublishedJob(*run(self._native.publish_job(message, due, naming(name, keep_existing, keep))))
+
+    def publish_join(
+        self,
+        id: Data,
+        bodies: Iterable[Data],
+        last_stream: "Stream",
+        last_body: Data,
+        *,
+        name: Data | None = None,
+        keep: Seconds | None = None,
+        tries: int | None = None,
+        backoff: Backoff | None = None,
+        headers: Mapping[str, Data] | None = None,
+        each: JoinOptions | None = None,
+    ) -> bool:
+        """Publishes a job for each body. When all of them have ended, `last_body` is published to `last_stream`.
+
+        Within a day, a repeat with the same `id` publishes only what is missing. The result is true if nothing was.
+        `each` has the options of the jobs of `bodies`. The other options are those of the last job, as in
+        `publish_job`, and its name is `id` by default.
+        """
+        if isinstance(bodies, str | bytes | bytearray | memoryview):
+            raise TypeError("bodies must be a list of bodies, not one body")
+        if unknown := (each or {}).keys() - JoinOptions.__annotations__.keys():
+            raise TypeError(f"{min(unknown)} is no option of the jobs of a join")
+        _, *options = self._message("", **each or {})
+        jobs: list[Any] = [(body, *options) for body in bodies]
+        target = having("consume", last_stream, "last_stream must be a Stream")._native
+        last = self._message(last_body, headers=headers, tries=tries, backoff=backoff)
+        return run(self._native.publish_join(id, jobs, target, last, (id if name is None else name, False, keep)))
+
+    def job_status(self, name: Data) -> JobStatus | None:
+        """Returns the status of the last job with a name, or None. Only a job with `keep` has one after its end."""
+        found = run(self._native.job_status(name))
+        return None if found is None else status_of(found)
+
+    def follow_job(self, name: Data) -> Iterator[JobStatus]:
+        """Yields the status of a name, and then its changes up to the job's end. It may skip some before that end.
+
+        Raises NotFound if the name has neither a job nor an outcome.
+        """
+        found = run(self._native.job_status(name))
+        while found is not None:
+            status = status_of(found)
+            yield status
+            if status.has_ended:
+                return
+            found = run(self._native.next_job_status(name, found))
+        text = f"stream {self.name!r} has neither a job nor an outcome with the name {name!r}"
+        raise NotFound(text, "not_found", "no", "never", None)
+
+    def job_result(self, name: Data, timeout: Seconds | None = None) -> Any:
+        """Waits for the end of a job with `keep`, also through outages, and returns what its handler has returned.
+
+        Raises JobFailed if the job has failed for good or was cancelled by its id, Timeout after `timeout`, and
+        NotFound if the name has neither a job nor an outcome.
+        """
+        try:
+            return from_json(run(self._native.job_result(name, timeout)))
+        except PreconditionFailed as error:
+            # The call itself can be refused with this code too, but then the message is not about a job.
+            if not error.message.startswith("job "):
+                raise
+            raise JobFailed(*error.args) from None
 
     def list_jobs(
         self, consumer: Data, state: QueuedJobState, *, start: Data | None = None, limit: int = 100
@@ -229,8 +326,8 @@ class Stream:
         """Returns up to `limit` jobs, at most 1,000, that a consumer has in a state."""
         found, following = run(self._native.list_jobs(consumer, state, start, limit))
         jobs = [
-            QueuedJob(*fields, Message(*message), None if due_ms is None else datetime.fromtimestamp(due_ms / 1e3, UTC))
-            for fields, message, due_ms in found
+            QueuedJob(*fields, Message(*message), time_of(due_ms), time_of(started_ms))
+            for fields, message, due_ms, started_ms in found
         ]
         return QueuedJobPage(jobs, following)
 
@@ -238,9 +335,13 @@ class Stream:
         """Counts a consumer's jobs in each state."""
         return dict(run(self._native.count_jobs(consumer)))
 
-    def cancel_job(self, job_id: Data) -> JobOutcome:
-        """Removes a job of a work stream, or a dead letter. The result is false if a worker has it or it is gone."""
-        return JobOutcome(*run(self._native.cancel_job(job_id)))
+    def cancel_job(self, job_id: Data, *, force: bool = False) -> JobOutcome:
+        """Removes a job of a work stream, or a dead letter. The result is false if a worker has it or it is gone.
+
+        With `force` it also removes a job that a worker has. A runner then tells its handler to stop.
+        """
+        cancel = self._native.force_cancel_job if force else self._native.cancel_job
+        return JobOutcome(*run(cancel(job_id)))
 
     def cancel_named_job(self, name: Data) -> JobOutcome:
         """Removes the waiting jobs of a name. The result is false if there was none."""
@@ -280,7 +381,8 @@ class Stream:
     def work(self, handler: Handler, **options: Unpack[WorkOptions]) -> Runner:
         """Starts a runner, which calls `handler` for each job. `WorkOptions` lists the options.
 
-        A return acknowledges the job. An exception fails it, except for `NeverRetry` and `RetryLater`.
+        A return acknowledges the job, and for a job with `keep` stores the value as JSON. An exception fails the job,
+        except for `NeverRetry` and `RetryLater`.
         """
         return start_runner([self], handler, options)
 
@@ -291,9 +393,7 @@ class Stream:
 
         So its writes happen exactly once, and not at all after an exception. See `Client.transaction`.
         """
-        from ._transaction import in_transaction
-
-        return start_runner([self], in_transaction(handler), options)
+        return start_runner([self], handler, options, in_transaction=True)
 
     def consume(
         self,
@@ -323,6 +423,10 @@ class Stream:
 
 def schedule_info(times: list[str], fields: tuple[bytes, str, int, int, str | None]) -> ScheduleInfo:
     return ScheduleInfo(*fields, [datetime.fromisoformat(time) for time in times])
+
+
+def time_of(ms: int | None) -> datetime | None:
+    return None if ms is None else datetime.fromtimestamp(ms / 1e3, UTC)
 
 
 def position_text(position: T | bytes) -> T | str:

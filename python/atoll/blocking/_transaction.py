@@ -8,16 +8,14 @@ from datetime import datetime
 from typing import Any, TypeVar, cast
 
 from .. import _native
-from .._arguments import due_time, header_pairs, naming, postponement
+from .._arguments import due_time, naming, postponement
 from .._causes import reason_text
 from ..errors import Error, Timeout
-from ..values import Data, Published, Seconds
+from ..values import Backoff, Data, Published, Seconds
 from ._keyspace import Keyspace, name_of, stated_range
 from ._locks import HeldLock, Lease, native_lease, native_lock
 from ._run import resolve, run
-from ._runner import Handler, RunningJob
 from ._streams import Delivery, Stream
-from ._tasks import check_callable
 
 T = TypeVar("T")
 # These call a function or advance another iterator only when they are iterated.
@@ -171,10 +169,13 @@ class Transaction:
         at: datetime | None = None,
         name: Data | None = None,
         keep_existing: bool = False,
+        keep: Seconds | None = None,
+        tries: int | None = None,
+        backoff: Backoff | None = None,
     ) -> Publication:
         """Appends a message, as `Stream.publish_job` does. After the commit, the result tells of a duplicate."""
-        message = (body, key, id, header_pairs(headers), delay)
-        if (named := naming(name, keep_existing)) is not None:
+        message = stream._message(body, key, id, headers, delay, tries, backoff)
+        if (named := naming(name, keep_existing, keep)) is not None:
             due = None if at is None else due_time(at, delay)
             return Publication(self._native.publish_named(self._to_write(stream), stream.name, message, due, named))
         if at is not None:
@@ -220,27 +221,13 @@ class Transaction:
             self._guards.add(held)
 
 
-def in_transaction(handler: Callable[[Transaction, RunningJob], object]) -> Handler:
-    """Returns a runner's handler that commits the writes of `handler` with the job's ack."""
-    check_callable("handler", handler)
-
-    def handle(job: RunningJob) -> None:
-        def attempt(transaction: Transaction) -> None:
-            _check_not_cancelled(job)
-            _finished(resolve(handler(transaction, job)))
-            _check_not_cancelled(job)
-            job._native.ack_in(transaction._native)
-
-        function: Callable[[Transaction], object] = attempt
-        transact(job._native.transaction(), function, set())
-
-    return handle
-
-
-def _check_not_cancelled(job: RunningJob) -> None:
-    """A handler that is told to stop may return with half of its work done."""
-    if job._native.is_cancelled():
-        raise RuntimeError("the job's transaction is not committed: its handler was told to stop")
+def call_in(native: _native.Transaction, function: Callable[..., Any], *arguments: object) -> Any:
+    """Calls a function with a transaction that a runner commits or repeats."""
+    transaction = Transaction(native)
+    try:
+        return _finished(resolve(function(transaction, *arguments)))
+    finally:
+        transaction._open = None
 
 
 def transact(attempts: _native.Attempts, function: Callable[[Transaction], T], settled: set[Delivery]) -> T:
