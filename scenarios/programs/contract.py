@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import atoll
@@ -18,6 +19,7 @@ LIBRARY = importlib.import_module(sys.argv[1])
 IS_BLOCKING = sys.argv[1] == "atoll.blocking"
 objects: list[Any] = []
 used: set[str] = set()
+LISTS = ("begun", "jobs", "joins", "traces", "told", "errors", "dead", "around")
 scripts: dict[Any, "Script"] = {}
 
 
@@ -25,35 +27,67 @@ class Script:
     """The handler of a runner, which does what the body of its job says."""
 
     def __init__(self) -> None:
-        self.log: dict[str, list[Any]] = {"begun": [], "jobs": [], "told": [], "errors": []}
+        self.log: dict[str, list[Any]] = {name: [] for name in LISTS}
         self.released = threading.Event()
-
-    def handler(self, *arguments: Any) -> Any:
-        return finish(self.handle(*arguments)) if IS_BLOCKING else self.handle(*arguments)
 
     def on_error(self, _: BaseException, job: Any) -> None:
         self.log["errors"].append(job and job.body.decode())
 
-    async def handle(self, *arguments: Any) -> None:
+    def on_dead(self, mode: str, transaction: Any, job: Any, error: str) -> None:
+        self.log["dead"].append([job.body.decode(), error])
+        transaction.increment(job.stream.keyspace, "died")
+        if mode == "fail":
+            raise RuntimeError("hook")
+
+    async def around(self, job: Any, run: Any) -> Any:
+        self.log["around"].append(f"before {job.body.decode()}")
+        try:
+            return await resolve(run())
+        finally:
+            self.log["around"].append(f"after {job.body.decode()}")
+
+    async def handle(self, *arguments: Any) -> Any:
         *transactions, job = arguments
         body = job.body.decode()
         self.log["begun"].append(body)
         self.log["jobs"].append([job.stream.name, job.job_id, job.failures])
+        self.log["joins"].append(job.join)
+        self.log["traces"].append(job.traceparent)
+        used.update(["RunningJob.join", "RunningJob.traceparent"])
         for transaction in transactions:
             transaction.increment(job.stream.keyspace, "done")
-        match body.split():
+        match body.split(" ", 1):
             case ["wait" | "ignore"]:
+                await self.wait(job, body)
+            case ["progress", value]:
+                used.update(names(job.progress, ["value"]))
+                await resolve(job.progress(json.loads(value)))
                 await self.wait(job, body)
             case ["fail" | "never"]:
                 raise (RuntimeError if body == "fail" else atoll.NeverRetry)("outer") from OSError("inner")
+            case ["code", code]:
+                raise atoll.Error("outer", code, "no", "never", None)
             case ["after", seconds]:
-                raise atoll.RetryLater(int(seconds))
+                raise atoll.RetryLater(float(seconds))
             case ["at", seconds]:
                 raise atoll.RetryLater(at=decode(int(seconds), "at"))
+            case ["put", size]:
+                transactions[0].put(job.stream.keyspace, "value", "x" * int(size))
+            case ["cancel"] if self.log["begun"].count(body) == 1 and (task := asyncio.current_task()):
+                task.cancel()
+                await asyncio.Event().wait()
+            case ["return", value]:
+                return json.loads(value)
+            case ["text", size]:
+                return "x" * int(size)
+            case ["odd"]:
+                return object()
+            case ["generator"]:
+                return (it for it in body)
 
     async def wait(self, job: Any, body: str) -> None:
         is_told = False
-        while not self.released.is_set() and not (is_told and body == "wait"):
+        while not self.released.is_set() and not (is_told and body != "ignore"):
             try:
                 is_cancelled = job.cancelled.wait(0.02) if IS_BLOCKING else await asyncio.sleep(0.02, False)
             except asyncio.CancelledError:
@@ -85,6 +119,12 @@ def names(function: Any, parameters: Any) -> list[str]:
 def decode(value: Any, name: str = "") -> Any:
     if name in ("at", "until", "as_of") and isinstance(value, int | float):
         return datetime.fromtimestamp(value, UTC)
+    if name == "backoff":
+        return atoll.Backoff(**value)
+    if name == "each":
+        return {option: decode(it, option) for option, it in value.items()}
+    if name == "traceparent":
+        return lambda: value or None
     return objects[value["handle"]] if isinstance(value, dict) and "handle" in value else value
 
 
@@ -99,7 +139,8 @@ def encode(value: Any) -> Any:
         case set():
             return encode(sorted(value))
         case dict():
-            return encode(list(value.items())) if all(isinstance(it, bytes) for it in value) else value
+            has_data_keys = all(isinstance(it, bytes) for it in value)
+            return encode(list(value.items())) if has_data_keys else {name: encode(it) for name, it in value.items()}
         case [atoll.SnapshotPart(), *_]:
             pass
         case _ if type(value).__module__ == "atoll.values":
@@ -138,22 +179,38 @@ async def perform(call: Any, transaction: Any = None) -> Any:
             return scripts[target].log
         case "Runner", "release":
             return scripts[target].released.set()
+        case "Runner", "break":
+            # The runner then fails when it looks for the stream of its next job.
+            target._streams = []
+            return None
         case _, "work" | "work_in_transaction":
             script = Script()
-            arguments = [*([decode(it) for it in streams] for streams in arguments), script.handler]
+            arguments = [*([decode(it) for it in streams] for streams in arguments), adapted(script.handle)]
             options["on_error"] = script.on_error
+            if "on_dead" in options:
+                options["on_dead"] = partial(script.on_dead, options["on_dead"])
+            if "around" in options:
+                options["around"] = adapted(script.around)
         case _, "transaction":
-            arguments = [(lambda it: finish(steps(it))) if IS_BLOCKING else steps]
+            arguments = [adapted(steps)]
     if not callable(member := getattr(target, name)):
         if isinstance(declared := getattr(type(target), name, None), property):
             used.update(names(declared.fget, []))
         return member
     used.update(names(member, inspect.signature(member).bind(*arguments, **options).arguments))
-    result = member(*arguments, **options)
-    result = await result if inspect.isawaitable(result) else result
+    result = await resolve(member(*arguments, **options))
     if isinstance(result, LIBRARY.Runner):
         scripts[result] = script
     return result
+
+
+async def resolve(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+def adapted(function: Any) -> Any:
+    """Returns a coroutine function in the form that the library calls."""
+    return (lambda *arguments: finish(function(*arguments))) if IS_BLOCKING else function
 
 
 def finish(coroutine: Any) -> Any:

@@ -50,9 +50,9 @@ def assignments(library: str) -> dict[str, str]:
 
 def rust_surface() -> Iterator[str]:
     """Yields the public methods, and the fields and builder methods of the types that they take as options."""
-    own = source_of(RUST_CLIENT)
     exports = (ROOT / "crates/client-lite/src/lib.rs").read_text()
     hidden = " ".join(re.findall(r"#\[doc\(hidden\)\]\npub use [^;]*", exports))
+    own = source_of(RUST_CLIENT, hidden_modules=set(re.findall(r"(\w+)[,}]", hidden)))
     options = set()
     for _, owner, body in BLOCK.findall(own):
         for attributes, name, signature in METHOD.findall(body):
@@ -60,14 +60,15 @@ def rust_surface() -> Iterator[str]:
                 yield f"{owner}.{name}"
                 options.update(re.findall(r": &?(\w+)", signature))
     options = {it for it in options if re.search(r"(Options|Update|Limits|Spec|Message|PutOp|Increment|Schedule)$", it)}
-    for kind, owner, body in BLOCK.findall(own + source_of(RUST_SHARED)):
+    for kind, owner, body in BLOCK.findall(own + source_of(RUST_SHARED, hidden_modules=set())):
         if owner in options:
             member = r"pub (\w+):" if kind == "pub struct" else r"pub fn (\w+)[^{]*-> Self \{"
             yield from (f"{owner}.{it}" for it in re.findall(member, body))
 
 
-def source_of(crates: tuple[str, ...]) -> str:
-    return "".join(path.read_text() for crate in crates for path in (ROOT / "crates" / crate / "src").rglob("*.rs"))
+def source_of(crates: tuple[str, ...], hidden_modules: set[str]) -> str:
+    paths = [path for crate in crates for path in (ROOT / "crates" / crate / "src").rglob("*.rs")]
+    return "".join(path.read_text() for path in paths if path.parent.name not in hidden_modules)
 
 
 def is_used_in(function: str, name: str) -> bool:

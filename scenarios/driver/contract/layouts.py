@@ -24,7 +24,7 @@ class Layout(StrEnum):
 
     def has(self, case: Case) -> bool:
         names_a_shard = any(SHARD_OPTIONS.search(step.expression) for step in case.steps)
-        return self is Layout.TWO_SHARDS or not (case.has_faults or names_a_shard)
+        return self is Layout.TWO_SHARDS or not (case.has_faults or names_a_shard or case.needs_one_layout)
 
     def split_keys(self, case: Case) -> list[str]:
         """Where the shards begin at the start of the case."""

@@ -60,10 +60,16 @@ class Run:
                 f"serve --node-id=1 --data=node --bootstrap=1={self._address}/{peer}/{http} --disk-reserve-bytes=0"
                 f" --lanes=1 --wal-segment-bytes=32MiB --listen=:{client} --peer-listen=:{peer} --http-listen=:{http}"
             )
-            command = [self._binary, *line.split(), "--log-level=error"]
-            node = cleanup.enter_context(subprocess.Popen(command, cwd=folder, env=environment_for("")))
-            cleanup.callback(node.kill)
+            self._node_command = [self._binary, *line.split(), "--log-level=error"]
+            await self.start_node()
+            cleanup.callback(self._kill_node)
             await asyncio.to_thread(self._run_all, cases, cleanup)
+
+    async def start_node(self) -> None:
+        self._node = subprocess.Popen(self._node_command, cwd=self._folder, env=environment_for(""))
+
+    async def kill_node(self) -> None:
+        self._kill_node()
 
     async def require_login(self, user: str, password: str) -> None:
         """Adds a user without a role, and turns authentication on."""
@@ -72,6 +78,10 @@ class Run:
         for words in (["user", "add", user], ["auth", "enable"]):
             command = [self._binary, *words, f"--new-password-file={file}", f"--timeout={STEP_SECONDS}s"]
             await asyncio.to_thread(subprocess.check_call, command, env=environment_for(self._address))
+
+    def _kill_node(self) -> None:
+        self._node.kill()
+        self._node.wait()
 
     def _run_all(self, cases: list[Case], cleanup: ExitStack) -> None:
         runners = {
@@ -119,7 +129,7 @@ class Run:
         def change_network(call: Any) -> None:
             is_change = call["call"] != "lost"
             if not is_change or barrier.wait() == 0:
-                target = self if call["call"] == "require_login" else self._proxy
+                target = self._proxy if hasattr(self._proxy, call["call"]) else self
                 change = getattr(target, call["call"])(*call["arguments"])
                 asyncio.run_coroutine_threadsafe(change, self._loop).result(STEP_SECONDS)
             if is_change:

@@ -24,6 +24,7 @@ class Case:
     title: str
     languages: str | None
     steps: list[Step] = field(default_factory=list)
+    needs_one_layout: bool = False
 
     @property
     def has_faults(self) -> bool:
@@ -48,6 +49,8 @@ def load() -> list[Case]:
         for line in re.sub(r"\n +", " ", path.read_text()).splitlines():
             if heading := re.fullmatch(rf"== {LANGUAGES}(.+)", line):
                 cases.append(Case(f"{path.stem}: {heading[2]}", heading[1]))
+            elif line == "in one layout":
+                cases[-1].needs_one_layout = True
             elif not line.startswith("#") and (step := STEP.fullmatch(line)):
                 cases[-1].steps.append(Step(*step.groups()))
     return cases

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_client_lite::{Bytes, Failure, Keys, QueuedJobId};
+use atoll_client_lite::{Backoff, Bytes, Failure, Keys, QueuedJobId};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
@@ -100,6 +100,19 @@ impl Call {
 
     pub(crate) fn job(&self, name: &str) -> Outcome<QueuedJobId> {
         self.text(name).unwrap_or_default().parse()
+    }
+
+    pub(crate) fn backoff(&self) -> Option<Backoff> {
+        let given = self.group("backoff")?;
+        let default = Backoff::default();
+        let first = given.seconds("first").unwrap_or(default.first);
+        let max = given.seconds("max").unwrap_or(first.max(default.max));
+        Some(Backoff { first, max, jitter: given.get("jitter").as_f64().unwrap_or(default.jitter) })
+    }
+
+    /// An option that consists of further options.
+    pub(crate) fn group(&self, name: &str) -> Option<Self> {
+        self.get(name).as_object().map(|options| Self::new(json!({"options": options})))
     }
 
     pub(crate) fn keys(&self) -> Keys {

@@ -6,6 +6,7 @@
 mod call;
 mod keys;
 mod locks;
+mod outcomes;
 mod streams;
 mod work;
 
@@ -69,6 +70,7 @@ async fn perform(json: Value, txn: Option<&Transaction>) -> Outcome {
         "Snapshot" => Box::pin(keys::snapshot(call)).await?,
         "Cache" => Box::pin(keys::cache(&call.this(), call)).await?,
         "Stream" => Box::pin(streams::stream(&call.this(), call)).await?,
+        "Follower" => Box::pin(outcomes::follow(call)).await?,
         "Reader" | "Worker" | "Delivery" => Box::pin(streams::receive(call)).await?,
         _ => Box::pin(locks::handle(call)).await?,
     };

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::call::{Call, Outcome, With, feed, keep, none, pairs, text};
+use crate::outcomes;
 
 /// Also uses `ReadBuilder` and `ConsumerBuilder`.
 pub(crate) async fn stream(stream: &Stream, call: &Call) -> Outcome {
@@ -65,6 +66,9 @@ pub(crate) async fn stream(stream: &Stream, call: &Call) -> Outcome {
                 .with(call.seconds("ttl"), |it, ttl| it.ttl(ttl))
                 .when(call.is("by_key"), |it| it.by_key());
             feed("Worker", worker.start().await?)
+        }
+        "job_status" | "follow_job" | "job_result" | "publish_join" => {
+            outcomes::stream(stream, call).await?
         }
         name if name.contains("job") => jobs(stream, call).await?,
         _ => controls(stream, call).await?,
@@ -124,12 +128,15 @@ pub(crate) fn new_message(call: &Call, body: &str) -> NewMessage {
         body: call.data(body),
         delay_ms: call.millis("delay").unwrap_or_default(),
     }
+    .with(call.number("tries"), |it, tries| it.with_tries(tries))
+    .with(call.backoff(), |it, backoff| it.with_backoff(backoff))
 }
 
 /// The job of a call whose option `name` is set.
 pub(crate) fn named_job(call: &Call, body: &str) -> NamedJob {
     NamedJob::new(call.data("name"), new_message(call, body))
         .with(call.time("at"), |it, time| it.at(time))
+        .with(call.seconds("keep"), |it, time| it.keep(time))
         .when(call.is("keep_existing"), |it| it.keep_existing())
 }
 
@@ -162,6 +169,7 @@ async fn jobs(stream: &Stream, call: &Call) -> Outcome {
             let counts = stream.count_jobs(call.data("0")).await?;
             states.map(|it| (it.name(), counts.of(it))).collect()
         }
+        "cancel_job" if call.is("force") => outcome(stream.force_cancel_job(call.job("0")?).await?),
         "cancel_job" => outcome(stream.cancel_job(call.job("0")?).await?),
         "cancel_named_job" => outcome(stream.cancel_named_job(call.data("0")).await?),
         "run_job_now" => outcome(stream.run_job_now(call.job("0")?).await?),
@@ -253,7 +261,7 @@ fn job(it: &QueuedJob) -> Value {
     json!({
         "id": it.id.to_string(), "state": it.state.name(), "message": message(&it.message),
         "failures": it.failures, "last_error": it.last_error,
-        "due_at": it.due_at_ms.map(|ms| ms / 1000),
+        "due_at": it.due_at_ms.map(|ms| ms / 1000), "started_at": it.started_at_ms.map(|ms| ms / 1000),
     })
 }
 

@@ -1,11 +1,12 @@
 //! Runners, with a handler that does what the body of its job says.
 
+use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_client_lite::{
-    Client, HandlerError, Increment, NeverRetry, RetryLater, Runner, RunnerBuilder, RunningJob,
-    Stream, Transaction,
+    Client, Code, Failure, HandlerError, Increment, NeverRetry, RetryLater, Runner, RunnerBuilder,
+    RunningJob, Stream, Transaction,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -23,7 +24,9 @@ struct Waiting(Script, Option<String>);
 
 /// Uses `Client`, `Stream` and `RunnerBuilder`.
 pub(crate) async fn start(call: &Call) -> Outcome {
-    let log = json!({"begun": [], "jobs": [], "told": [], "errors": []});
+    let log = json!({
+        "begun": [], "jobs": [], "joins": [], "traces": [], "told": [], "errors": [], "dead": [],
+    });
     let script = Script { log: Arc::new(Mutex::new(log)), is_released: watch::Sender::new(false) };
     let (first, second, third) = (script.clone(), script.clone(), script.clone());
     let plain = move |job| handle(first.clone(), None, job);
@@ -38,12 +41,17 @@ pub(crate) async fn start(call: &Call) -> Outcome {
         (_, "work") => call.this::<Client>().work(streams(), plain),
         _ => call.this::<Client>().work_in_transaction(streams(), in_transaction),
     };
-    let weights = serde_json::from_value::<Vec<u32>>(call.get("weights").clone()).ok();
+    let weights = serde_json::from_value::<Vec<f64>>(call.get("weights").clone()).ok();
     let builder = builder
         .with(call.number("concurrency"), |it, handlers| it.concurrency(handlers))
         .with(call.text("consumer"), |it, name| it.consumer(name.to_owned()))
         .with(weights, |it, weights| it.weights(weights))
         .with(call.number("tries"), |it, tries| it.tries(tries))
+        .with(call.backoff(), |it, backoff| it.backoff(backoff))
+        .with(call.text("on_dead"), |it, mode| {
+            let (script, mode) = (script.clone(), mode.to_owned());
+            it.on_dead(move |txn, job, error| ready(on_dead(&script, &mode, &txn, &job, &error)))
+        })
         .with(call.seconds("hold"), |it, time| it.hold(time))
         .with(call.seconds("ttl"), |it, ttl| it.ttl(ttl))
         .when(call.is("by_key"), |it| it.by_key())
@@ -68,6 +76,19 @@ pub(crate) async fn runner(call: &Call) -> Outcome {
     Ok(Value::Null)
 }
 
+fn on_dead(
+    script: &Script,
+    mode: &str,
+    txn: &Transaction,
+    job: &RunningJob,
+    error: &str,
+) -> Result<(), HandlerError> {
+    script.note("dead", json!([text(&job.message().body), error]));
+    txn.increment(job.stream().keyspace().name(), Increment::new("died", 1));
+    if mode == "fail" { Err("hook".into()) } else { Ok(()) }
+}
+
+/// Also uses `Message`.
 async fn handle(
     script: Script,
     txn: Option<Transaction>,
@@ -77,14 +98,26 @@ async fn handle(
     script.note("begun", json!(body));
     script
         .note("jobs", json!([text(job.stream().name()), job.job_id().to_string(), job.failures()]));
-    if let Some(txn) = txn {
-        txn.increment(job.stream().keyspace().name(), Increment::new("done", 1));
+    let joined = job.message().joined();
+    script.note("joins", json!(joined.map(|it| json!({"jobs": it.jobs, "dead": it.dead}))));
+    script.note("traces", json!(job.message().traceparent()));
+    let keyspace = job.stream().keyspace().name();
+    if let Some(txn) = &txn {
+        txn.increment(keyspace, Increment::new("done", 1));
     }
-    let (verb, number) = body.split_once(' ').unwrap_or((&body, "0"));
-    let seconds = Duration::from_secs(number.parse()?);
+    let (verb, rest) = body.split_once(' ').unwrap_or((&body, ""));
+    let seconds = Duration::try_from_secs_f64(rest.parse().unwrap_or(0.0)).unwrap_or_default();
+    let filler = || "x".repeat(rest.parse().unwrap_or(0));
     let error = NeverRetry::new("outer").caused_by("inner");
     match verb {
-        "wait" => {
+        "progress" => job.progress(rest.to_owned()).await?,
+        "return" => job.set_result(rest.to_owned()),
+        "text" => job.set_result(json!(filler()).to_string()),
+        "put" => txn.ok_or("there is no transaction")?.put(keyspace, "value", filler()),
+        _ => {}
+    }
+    match verb {
+        "wait" | "progress" => {
             let mut waiting = Waiting(script.clone(), Some(body.clone()));
             script.is_released.subscribe().wait_for(|it| *it).await?;
             waiting.1 = None;
@@ -93,6 +126,10 @@ async fn handle(
         // The wrapper has the text and the cause of `error`, but not its type.
         "fail" => Err(std::io::Error::other(error).into()),
         "never" => Err(error.into()),
+        "code" => {
+            let code = Code::ALL.iter().find(|it| it.name() == rest).ok_or("it is no code")?;
+            Err(Failure::new(*code, "outer").into())
+        }
         "after" => Err(RetryLater::after(seconds).into()),
         "at" => Err(RetryLater::at(UNIX_EPOCH + seconds).into()),
         _ => Ok(()),
