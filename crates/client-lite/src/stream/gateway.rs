@@ -20,6 +20,11 @@ impl Stream {
         self.keyspace.inner().require_feature(feature, self.keyspace.deadline()).await
     }
 
+    /// Whether the cluster's format has the feature, as far as this client knows.
+    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
+        self.keyspace.inner().map.load().catalog.format().has(feature)
+    }
+
     /// The command for a nak.
     #[must_use]
     pub fn nak_op(&self, delivery: DeliveryId, pause_ms: Option<u64>, reason: &str) -> StreamOp {

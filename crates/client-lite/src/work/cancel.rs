@@ -6,7 +6,7 @@ use atoll_api::{StreamOp, StreamStep};
 use atoll_base::{Failure, Feature};
 
 use super::errors::is_lost;
-use super::outcome::Ending;
+use super::outcome::{Ending, outcome_of};
 use crate::stream::Stream;
 use crate::txn::transaction::Transaction;
 
@@ -42,32 +42,39 @@ impl Stream {
         let client = self.keyspace().client();
         client.ready().await?;
 
-        while !id.is_dead && client.catalog().format().has(Feature::JobOutcomes) {
+        while !id.is_dead && self.has_feature(Feature::JobOutcomes) {
             let (part, found) = self.find_job(id).await?;
             let Some(message) = found.job.map(|it| it.message) else { break };
             let is_held = !found.deliveries.is_empty();
-            let is_awaited = message.outcome().is_some() || message.join_member().is_some();
+            let is_awaited = outcome_of(&message).is_some() || message.join_member().is_some();
             if is_held && !takes_from_workers || !is_held && !is_awaited {
                 break;
             }
             let end = async |transaction: Transaction| {
                 self.keyspace().guards().iter().for_each(|it| transaction.guarded_by(it.clone()));
-                self.record_end(&transaction, &message, Ending::Cancelled).await?;
+                let is_recorded =
+                    self.record_end(&transaction, &message, Ending::Cancelled).await?;
                 // This step also refuses the id of another stream.
                 let cancel =
                     transaction.cancel_job(self.keyspace().name(), self.name().clone(), id);
                 for delivery in &found.deliveries {
                     transaction.end_delivery(part.keyspace(), StreamStep::Ack(delivery.clone()));
                 }
-                Ok(cancel)
+                Ok((cancel, is_recorded))
             };
             match client.transaction(end).await {
-                Ok(cancel) if cancel.is_cancelled() == Some(true) => {
+                Ok((cancel, _)) if cancel.is_cancelled() == Some(true) => {
                     return Ok(JobOutcome::Done(id));
                 }
-                // Other consumers may still have the job, or a worker has just got it. Its outcome is
-                // stored by now, so the job must not go on.
-                Ok(_) => return Box::pin(self.remove_rest(id)).await,
+                // The job has ended by itself meanwhile.
+                Ok((_, false)) if !is_held => break,
+                // Other consumers may still have the job, or a worker has just got it. Its end is
+                // recorded by now, so it must not go on. That takes several commands, which can't share
+                // the id of a gateway's caller.
+                Ok(_) => {
+                    let keyspace = self.keyspace().clone().with_stream_command_id(None);
+                    return Box::pin(keyspace.stream(self.name().clone()).remove_rest(id)).await;
+                }
                 // Its worker has just ended it, so it may be anywhere now.
                 Err(failure) if is_lost(&failure) => {}
                 Err(failure) => return Err(failure),

@@ -144,6 +144,8 @@ impl Dispatcher {
     async fn dispatch(&mut self, slots: &Slots, takes_jobs: bool) -> Infallible {
         let mut backoff = BACKOFF_MIN;
         loop {
+            // A handler that ends during the call may come too late for it.
+            let free_before = slots.free();
             let fetched = match self.fetch(slots, takes_jobs).await {
                 Ok(fetched) => fetched,
                 Err(failure) => {
@@ -169,7 +171,7 @@ impl Dispatcher {
             lost.iter().filter_map(|it| self.running.remove(it)).for_each(lose);
             problems.iter().for_each(|(_, failure)| self.callbacks.report(failure, None));
             reports.into_iter().for_each(|report| self.reports.add(report, ()));
-            let free = slots.free().saturating_sub(jobs.len() as u32);
+            let free = free_before.saturating_sub(jobs.len() as u32);
             jobs.into_iter().for_each(|job| self.begin(job, slots));
             // No job can begin before a handler has ended.
             let has_ended = async {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::errors::{CommitFailed, HandlerError, Unconfirmed};
-use super::outcome::Ending;
+use super::outcome::{Ending, outcome_of};
 use crate::stream::Stream;
 use crate::stream::fetch::{FetchedJob, Retries};
 use crate::txn::transaction::Transaction;
@@ -63,7 +63,7 @@ impl RunningJob {
     /// Whether its publisher has asked for its outcome; see [`NamedJob::keep`](crate::NamedJob::keep).
     #[must_use]
     pub fn keeps_outcome(&self) -> bool {
-        self.message().outcome().is_some()
+        outcome_of(self.message()).is_some()
     }
 
     /// Sets what [`Stream::job_result`] returns if the handler succeeds. It is stored with the ack, and

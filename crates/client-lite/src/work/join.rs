@@ -100,8 +100,8 @@ impl Stream {
         }
     }
 
-    /// Whether a join has yet to publish a job of this name.
-    pub(super) async fn awaits_join(&self, name: &[u8]) -> Result<bool, Failure> {
+    /// The keys of the joins that have yet to publish a job of this name.
+    pub(super) async fn pending_joins(&self, name: &[u8]) -> Result<Vec<Bytes>, Failure> {
         let prefix = self.outcome_key(name, "join/");
         let found = self
             .keyspace()
@@ -111,33 +111,39 @@ impl Stream {
             .collect()
             .await?;
         // Longer names may have this prefix too.
-        Ok(found.iter().any(|it| it.key.len() == prefix.len() + RUN_DIGITS))
+        Ok(found
+            .into_iter()
+            .map(|it| it.key)
+            .filter(|it| it.len() == prefix.len() + RUN_DIGITS)
+            .collect())
     }
 
     /// Counts the end of a job of this stream, and publishes the join's last job after the last end.
+    /// Returns false if the job does not count.
     pub(super) async fn count_in_join(
         &self,
         transaction: &Transaction,
         member: &JoinMember,
         has_died: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let (keyspace, last_stream) =
             (self.keyspace().name(), self.keyspace().stream(member.last_stream.clone()));
         let key = |name: &str| run_key(&last_stream, member.run, name);
         let own = key(&format!("job/{}", member.number));
-        if transaction.get(keyspace, own.clone()).await?.is_none() {
-            return Ok(());
+        // A job of another stream has only copied the header.
+        if transaction.get(keyspace, own.clone()).await?.as_ref() != Some(self.name()) {
+            return Ok(false);
         }
         transaction.delete(keyspace, own);
         // As a read of the transaction, it would conflict with the end of every other job.
-        let Some(left) = self.keyspace().get(key("left")).await? else { return Ok(()) };
+        let Some(left) = self.keyspace().get(key("left")).await? else { return Ok(false) };
         if left.value != "1" {
             transaction.expect_other_value(keyspace, key("left"), "1".into()).await?;
             transaction.increment(keyspace, Increment::new(key("left"), -1));
             if has_died {
                 transaction.increment(keyspace, Increment::new(key("dead"), 1));
             }
-            return Ok(());
+            return Ok(true);
         }
         let dead = transaction.get(keyspace, key("dead")).await?.unwrap_or_default();
         let dead = String::from_utf8_lossy(&dead).parse().unwrap_or(0) + u64::from(has_died);
@@ -152,7 +158,7 @@ impl Stream {
             transaction.delete(keyspace, key);
         }
         publish_last(transaction, &last_stream, *last, dead);
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -208,11 +214,19 @@ impl Join<'_> {
         }
         if known.is_none() {
             self.last_stream.check_named_job(&self.last).await?;
+            // From now on the name stands for this join, and no longer for what it has meant before.
+            let earlier = self.last_stream.pending_joins(&self.last.name).await?;
+            for key in
+                earlier.into_iter().chain([self.last_stream.outcome_key(&self.last.name, "result")])
+            {
+                transaction.delete(keyspace, key);
+            }
             self.begin(transaction, run);
         }
         for (number, job) in (first..).zip(jobs).filter(|(number, _)| *number >= published) {
             let member = JoinMember { last_stream: self.last_stream.name().clone(), run, number };
-            transaction.put(keyspace, run_key(self.last_stream, run, &format!("job/{number}")), "");
+            let own = run_key(self.last_stream, run, &format!("job/{number}"));
+            transaction.put(keyspace, own, self.stream.name().clone());
             transaction.publish(keyspace, self.stream.name().clone(), job.clone().in_join(&member));
         }
         transaction.put_with_ttl(

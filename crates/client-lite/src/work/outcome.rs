@@ -1,5 +1,6 @@
 //! The progress and the outcome of a named job, in the keys of `docs/formats/job-outcomes.md`.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use atoll_api::Message;
@@ -210,7 +211,7 @@ impl Stream {
     /// Looks where the job can be, in the order in which it gets there.
     async fn look_up(&self, name: &Bytes) -> Result<Option<JobStatus>, Failure> {
         self.require_feature(Feature::JobOutcomes).await?;
-        if self.awaits_join(name).await? {
+        if !self.pending_joins(name).await?.is_empty() {
             return Ok(Some(JobStatus::new("", JobState::Queued(QueuedJobState::Waiting))));
         }
         if let Some(job) = self.find_named_job(name).await?.job {
@@ -227,7 +228,7 @@ impl Stream {
             ..JobStatus::new(&order, JobState::Queued(job.state))
         };
         let mut revision = 0;
-        if let Some((name, _)) = job.message.outcome()
+        if let Some((name, _)) = outcome_of(&job.message)
             && let Some(stored) = self.keyspace().get(self.outcome_key(&name, "progress")).await?
             && let Some((_, progress)) = split_line(&stored.value).filter(|(of, _)| *of == order)
         {
@@ -242,7 +243,7 @@ impl Stream {
         job: &Message,
         progress: &[u8],
     ) -> Result<(), Failure> {
-        let Some((name, keep)) = job.outcome() else { return Ok(()) };
+        let Some((name, keep)) = outcome_of(job) else { return Ok(()) };
         let value = [order_of(job).as_bytes(), b"\n", progress].concat();
         self.keyspace()
             .put_with_ttl(self.outcome_key(&name, "progress"), value, keep)
@@ -250,36 +251,50 @@ impl Stream {
             .map(drop)
     }
 
-    /// Adds what the end of a job of this stream means for its outcome and for its join.
+    /// Adds what the end of a job of this stream means for its outcome and for its join. Returns whether that
+    /// changes either.
     pub(super) async fn record_end(
         &self,
         transaction: &Transaction,
         job: &Message,
         ending: Ending<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
+        let mut is_recorded = false;
         let (state, content) = match &ending {
             Ending::Done(result) => (JobState::Done, &result[..]),
             Ending::Failed(error) => (JobState::Failed, cut_error(error).as_bytes()),
             Ending::Cancelled => (JobState::Cancelled, &b"the job was cancelled"[..]),
         };
-        if let Some((name, keep)) = job.outcome() {
+        if let Some((name, keep)) = outcome_of(job) {
             let (keyspace, key) = (self.keyspace().name(), self.outcome_key(&name, "result"));
             let (stored, order) = (transaction.get(keyspace, key.clone()).await?, order_of(job));
-            // A later job of this name may have run at the same time, and ended first.
-            if stored.is_none_or(|it| it.get(..ORDER_BYTES) <= Some(order.as_bytes())) {
+            // A later job of this name may have ended first. A cancel also gives way to the job's own end.
+            let replaces = |it: Bytes| match it.get(..ORDER_BYTES).cmp(&Some(order.as_bytes())) {
+                Ordering::Equal => state != JobState::Cancelled,
+                ordering => ordering.is_lt(),
+            };
+            is_recorded = stored.is_none_or(replaces);
+            if is_recorded {
                 let value = [format!("{order} {}\n", state.name()).as_bytes(), content].concat();
                 transaction.put_with_ttl(keyspace, key, value, keep);
             }
         }
-        let Some(member) = job.join_member() else { return Ok(()) };
+        let Some(member) = job.join_member() else { return Ok(is_recorded) };
         let counted = self.count_in_join(transaction, &member, state != JobState::Done).await;
         // These reads change nothing, whatever has become of them.
-        counted.map_err(|failure| failure.with_happened(Happened::No))
+        Ok(counted.map_err(|failure| failure.with_happened(Happened::No))? || is_recorded)
     }
 
     pub(super) fn outcome_key(&self, name: &[u8], last_part: &str) -> Bytes {
         [&outcome_prefix(self.name(), name), last_part.as_bytes()].concat().into()
     }
+}
+
+/// The name under which a job's outcome is stored, and for how long. A job of another name has only
+/// copied the header, unless it is a dead letter that has lost its name in a retry.
+pub(super) fn outcome_of(job: &Message) -> Option<(Bytes, Duration)> {
+    let is_retried = || job.headers.last().is_some_and(|(name, _)| name == "atoll-redriven-for");
+    job.outcome().filter(|(name, _)| job.job_name() == Some(name) || is_retried())
 }
 
 /// Offsets begin again after a restore under the same name, so the time comes first.

@@ -24,6 +24,8 @@ const OFFER_AFTER: Duration = Duration::from_millis(400);
 /// A program without room calls this often, so that what waits for it is offered. It is a quarter of
 /// the least TTL.
 const PAUSE: Duration = Duration::from_millis(500);
+/// How long each request to join a part again may hold up the other parts.
+const REJOIN_WAIT: Duration = Duration::from_secs(1);
 /// The messages of a call must fit into the 4 MiB that gRPC's clients accept by default.
 const RESPONSE_BYTES_MAX: u64 = 3 << 20;
 
@@ -62,7 +64,8 @@ impl Fetcher {
             if !has_rejoined {
                 (fetched, is_served) = self.call(request, wait_ends).await;
             }
-            if fetched.jobs.is_empty() && problems.is_empty() {
+            // A short token does not tell the next call that a part has lost its member.
+            if problems.is_empty() && (fetched.jobs.is_empty() || self.has_short_token) {
                 has_rejoined |= self.rejoin(&mut problems).await;
             }
             problems.append(&mut fetched.problems);
@@ -82,11 +85,13 @@ impl Fetcher {
         let is_due =
             |it: &Queue| !has_member || !it.members.iter().any(|it| !it.is_joined && it.is_late());
         let options = &self.options;
+        let timeout =
+            if has_member { REJOIN_WAIT.min(options.interval()) } else { options.interval() };
         let queues =
             self.queues.iter_mut().enumerate().filter(|(_, it)| !it.is_joined() && is_due(it));
         let joins = queues.map(async |(at, queue)| {
             let before = Vec::from_iter(queue.members.iter().map(|it| it.lease));
-            let failure = queue.join(options, Some(options.interval())).await.err();
+            let failure = queue.join(options, Some(timeout)).await.err();
             queue
                 .members
                 .iter_mut()
@@ -112,6 +117,9 @@ impl Fetcher {
         for (queue, Queue { record, parts: streams, members, .. }) in
             self.queues.iter_mut().enumerate()
         {
+            if streams.len() != members.len() {
+                continue;
+            }
             let first = parts.len();
             let own = (0..).zip(streams.iter().zip(members)).filter(|(_, (_, it))| it.is_joined);
             parts.extend(own.map(|(at, (stream, member))| Part {
@@ -299,7 +307,10 @@ impl Call<'_> {
         for part in self.parts.iter_mut().filter(|it| it.failure.is_none() && it.waiting() == 0) {
             polls.push(async move {
                 let result = part.poll(end).await;
-                part.note(result);
+                if part.note(result) && !part.read.is_empty() {
+                    // It responds, so the next check must wait for it.
+                    part.member.late_at = 0;
+                }
                 !part.read.is_empty()
             });
         }

@@ -23,8 +23,10 @@ impl Fetcher {
     /// The leases in ordinary streams, on which a gateway must check its caller's right. The keyspace
     /// of partitions has only the leases of their workers.
     pub fn leases(&self) -> impl Iterator<Item = (&Stream, LeaseId)> {
-        let ordinary = self.queues.iter().filter(|it| it.record.is_none() && it.members.len() == 1);
-        ordinary.map(|it| (&it.stream, it.members[0].lease)).filter(|(_, lease)| lease.0 > 0)
+        let ordinary = self.queues.iter().filter(|it| it.record.is_none());
+        let all =
+            ordinary.flat_map(|queue| queue.members.iter().map(|it| (&queue.stream, it.lease)));
+        all.filter(|(_, lease)| lease.0 > 0)
     }
 
     /// Joins all streams, or none.
@@ -50,9 +52,11 @@ impl Fetcher {
     pub fn leave(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let leaves = self.queues.iter_mut().map(async |queue| {
-                if queue.parts.len() != queue.members.len() {
-                    // This client's copy of the catalog may be outdated.
-                    queue.parts = queue.stream.parts(queue.stream.confirmed().await.as_ref());
+                // This client's copy of the catalog may be outdated.
+                if queue.parts.len() != queue.members.len()
+                    && let Some(record) = queue.stream.confirmed().await
+                {
+                    queue.parts = queue.stream.all(&record);
                 }
                 // The members of a stream that was replaced have gone with it.
                 let is_same = queue.parts.len() == queue.members.len();
@@ -88,8 +92,10 @@ impl Queue {
         let keyspace = timeout.map_or(keyspace.clone(), |it| keyspace.with_timeout(it));
         let stream = keyspace.stream(self.stream.name.clone());
         let record = stream.confirmed().await;
-        let keyspaces = self.record.as_ref().zip(record.as_ref());
-        let is_replaced = keyspaces.is_some_and(|(old, new)| old.keyspace != new.keyspace);
+        let is_replaced = self
+            .record
+            .as_ref()
+            .is_some_and(|old| record.as_ref().is_none_or(|new| new.keyspace != old.keyspace));
         self.parts = self.stream.parts(record.as_ref());
         self.record = record;
         if is_replaced || self.members.len() != self.parts.len() {
@@ -133,7 +139,7 @@ async fn join_part(
         other => return Err(unexpected("a grant", &other)),
     };
     // Until the cluster is upgraded, the shard applies a runner's options too.
-    let format = part.keyspace.inner().map.load().catalog.format();
+    let is_runner = options.runner.is_some() && part.has_feature(Feature::WorkerOptions);
     let join = StreamOp::Join(JoinOp {
         stream: part.name.clone(),
         consumer: options.consumer.clone(),
@@ -145,7 +151,7 @@ async fn join_part(
         hold_ms: options.hold_ms,
         reports: true,
         may_lapse: true,
-        is_runner: options.runner.is_some() && format.has(Feature::WorkerOptions),
+        is_runner,
     });
     let mut joining = Joining(Some((part.clone(), member, options.clone())));
     let joined = part.apply(join).await;

@@ -26,7 +26,7 @@ use atoll_api::job_headers::Backoff;
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::stream_op::TRIES_DEFAULT;
 use atoll_api::{Delivery, DeliveryId, Token, WorkerReport, is_dead_letters};
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Feature};
 use atoll_client_connection::clock::millis;
 use atoll_client_connection::ids::random;
 use atoll_cluster::catalog::partitions::{Partitions, token_with_partition};
@@ -207,7 +207,9 @@ impl FetchOptions {
     fn retries(&self, part: &Stream, delivery: &Delivery) -> Option<Retries> {
         let Delivery { message, failures, is_suspect, .. } = delivery;
         let backoff = self.runner.map(|runners| message.own_backoff().unwrap_or(runners))?;
-        let tries = message.own_tries().or(self.tries).unwrap_or(TRIES_DEFAULT);
+        // Until the cluster is upgraded, the default is the consumer's limit, which its shard applies.
+        let default = || if part.has_feature(Feature::WorkerOptions) { TRIES_DEFAULT } else { 0 };
+        let tries = message.own_tries().or(self.tries).unwrap_or_else(default);
         // A dead-letter stream has no dead letters of its own.
         let tries = if is_dead_letters(&part.name) { 0 } else { tries };
         Some(Retries {

@@ -245,7 +245,7 @@ impl Part<'_> {
     }
 
     pub(super) fn is_upgraded(&self) -> bool {
-        self.stream.keyspace.inner().map.load().catalog.format().has(Feature::WorkerOptions)
+        self.stream.has_feature(Feature::WorkerOptions)
     }
 
     async fn reserve(&mut self) -> Result<(), Failure> {

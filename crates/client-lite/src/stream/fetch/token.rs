@@ -31,9 +31,9 @@ impl Fetcher {
     /// # Errors
     /// `InvalidArgument` if it is no token of a worker with so many streams.
     pub fn resume(&mut self, token: Option<Bytes>) -> Result<(), Failure> {
-        let format = self.queues[0].stream.keyspace.inner().map.load().catalog.format();
+        let is_upgraded = self.queues[0].stream.has_feature(Feature::WorkerOptions);
         // Until the cluster is upgraded, an older node may get the next call, if it can serve that.
-        self.has_short_token = self.queues.len() == 1 && !format.has(Feature::WorkerOptions);
+        self.has_short_token = self.queues.len() == 1 && !is_upgraded;
         if token.as_ref().is_some_and(Bytes::is_empty) {
             return Ok(());
         }
