@@ -3,7 +3,7 @@
 import { createInterface } from "node:readline";
 import * as atoll from "atoll-client";
 
-const SECONDS = /^(ttl|wait|timeout|delay|hold|maxAge|every|grace|per|for|lockDelay)$/;
+const SECONDS = /^(ttl|wait|timeout|delay|hold|maxAge|every|grace|per|for|lockDelay|keep)$/;
 const RENAMED = { reverse: "descending", split: "splitKeys", start: "from", duration: "for" };
 const TAKES_RANGE = /^(scan|watch|deleteRange)$/;
 const IS_DATA = /^(Object|Message)$/;
@@ -13,6 +13,7 @@ const RESULTS = {
   "Election.leader": (it) => it?.value,
   "Lease.validFor": (ms) => ms / 1000,
   "Lease.signal": (it) => ({ aborted: it.aborted }),
+  "Stream.publishJoin": (it) => it.duplicate,
   "Stream.cancelJob": (it) => ({ ...it, status: it.outcome }),
   "Stream.cancelNamedJob": (it) => ({ ...it, status: it.outcome }),
   "Stream.runJobNow": (it) => ({ ...it, status: it.outcome }),
@@ -23,6 +24,14 @@ const RESULTS = {
   "Transaction.scan": (pairs) => pairs.map((it) => [it.key, it.value]),
 };
 
+/** What a handler returns, by the first word of its job. */
+const RETURNED = new Map([
+  ["return", (json) => JSON.parse(json)],
+  ["text", (length) => "x".repeat(Number(length))],
+  ["odd", () => 1n],
+  ["generator", function* () {}],
+]);
+
 /** Each has a `value`, and the `limits` that its calls get. A feed may have a `pending` item. */
 const objects = [];
 const used = new Set();
@@ -31,10 +40,17 @@ const camel = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase(
 const snake = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 const decode = (value) => (value?.handle === undefined ? value : objects[value.handle].value);
 const date = (value) => (typeof value === "number" ? new Date(value * 1000) : value);
+const isGenerator = (value) => value[Symbol.toStringTag] === "AsyncGenerator";
 const keep = (value, more) => ({ handle: objects.push({ value, ...more }) - 1, type: value.constructor?.name ?? "" });
 
 function optionOf([given, value]) {
   const name = RENAMED[given] ?? camel(given);
+  if (name === "each") return [name, Object.fromEntries(Object.entries(value).map(optionOf))];
+  if (name === "traceparent") return [name, () => value || undefined];
+  if (name === "backoff") {
+    const part = ([key, it]) => (key === "jitter" ? [key, it] : [`${key}Ms`, it * 1000]);
+    return [name, Object.fromEntries(Object.entries(value).map(part))];
+  }
   if (SECONDS.test(name)) return [`${name}Ms`, typeof value === "number" ? value * 1000 : value];
   return [name, name === "until" ? date(value) : decode(value)];
 }
@@ -47,6 +63,7 @@ function encode(value, more) {
   if (Array.isArray(value)) return value.map((it) => encode(it));
   const field = ([name, it]) => [snake(name), name === "headers" ? Object.entries(it) : encode(it)];
   const fields = () => Object.fromEntries(Object.entries(value).map(field));
+  if (isGenerator(value)) return keep(value, more);
   if (value.respond) return { ...fields(), ...keep(value) };
   const isLazy = "jobId" in value || "isCancelled" in value;
   return IS_DATA.test(value.constructor.name) && !isLazy ? fields() : keep(value, more);
@@ -63,7 +80,7 @@ function record(target, name, options) {
 }
 
 async function next(feed, timeout = 3600) {
-  record(feed.value, "next", {});
+  if (!isGenerator(feed.value)) record(feed.value, "next", {});
   feed.pending ??= feed.value.next();
   const item = await Promise.race([feed.pending, new Promise((end) => setTimeout(end, timeout * 1000).unref())]);
   if (item) feed.pending = undefined;
@@ -81,29 +98,50 @@ async function all(feed, work = 0) {
 
 /** The handler of a runner, which does what the body of its job says. */
 function newScript() {
-  const log = { begun: [], jobs: [], told: [], errors: [] };
+  const log = { begun: [], jobs: [], told: [], errors: [], joins: [], traces: [], dead: [], around: [] };
   const { promise: released, resolve: release } = Promise.withResolvers();
   async function handler(...values) {
     const job = values.pop();
     const body = job.body.toString();
     const { keyspace, stream } = job.stream.name;
     log.begun.push(body);
-    for (const name of ["id", "signal"]) record(job, name, {});
+    for (const name of ["id", "signal", "join", "traceparent"]) record(job, name, {});
     log.jobs.push([stream.toString(), job.id, job.failures]);
+    log.joins.push(job.join ?? null);
+    log.traces.push(job.traceparent ?? null);
     values[0]?.increment(keyspace, "done");
-    const [word, seconds] = body.split(" ");
-    if (word === "wait" || word === "ignore") {
+    const [word] = body.split(" ");
+    const rest = body.slice(word.length + 1);
+    if (word === "progress") {
+      record(job, "progress", {});
+      await job.progress(JSON.parse(rest));
+    }
+    if (word === "wait" || word === "ignore" || word === "progress") {
       const told = new Promise((resolve) => (job.signal.onabort = () => resolve(log.told.push(body))));
-      await Promise.race(word === "wait" ? [released, told] : [released]);
+      if (job.signal.aborted) job.signal.onabort();
+      await Promise.race(word === "ignore" ? [released] : [released, told]);
       job.signal.onabort = null;
     }
     const cause = new Error("inner");
     if (word === "fail") throw new Error("outer", { cause });
     if (word === "never") throw new atoll.NeverRetry("outer", { cause });
-    if (word === "after") throw new atoll.RetryLater(seconds * 1000);
-    if (word === "at") throw new atoll.RetryLater(date(Number(seconds)));
+    if (word === "after") throw new atoll.RetryLater(rest * 1000);
+    if (word === "at") throw new atoll.RetryLater(date(Number(rest)));
+    if (word === "code") throw atoll.AtollError.from({ code: rest, message: "outer" });
+    if (word === "put") values[0].put(keyspace, "value", Buffer.alloc(Number(rest)));
+    return RETURNED.get(word)?.(rest);
   }
-  return { log, release, handler, onError: (_, job) => log.errors.push(job?.body.toString() ?? null) };
+  const onError = (_, job) => log.errors.push(job?.body.toString() ?? null);
+  const onDead = (action) => (tx, job, error) => {
+    log.dead.push([job.body.toString(), error]);
+    tx.increment(job.stream.name.keyspace, "died");
+    if (action === "fail") throw new Error("hook");
+  };
+  function around(job, run) {
+    log.around.push(`before ${job.body}`);
+    return run().finally(() => log.around.push(`after ${job.body}`));
+  }
+  return { log, release, handler, onError, onDead, around };
 }
 
 async function perform(call, transaction) {
@@ -128,7 +166,8 @@ async function perform(call, transaction) {
   if (script) values = [...values.map((streams) => streams.map(decode)), script.handler];
 
   const { at, ...given } = call.options;
-  if (name === "publish" && at === undefined && "name" in given) name = "publishJob";
+  if (name === "publish" && at === undefined && ["name", "tries", "backoff", "keep"].some((it) => it in given))
+    name = "publishJob";
   if (name === "postpone") {
     values.push(at === undefined ? given.delay * 1000 : date(at));
     delete given.delay;
@@ -144,6 +183,8 @@ async function perform(call, transaction) {
   const losses = [];
   if (name === "subscribe") options.onLost = (count) => losses.push(count);
   if (script) options.onError = script.onError;
+  if (options.onDead) options.onDead = script.onDead(options.onDead);
+  if (options.around) options.around = script.around;
   if (Object.keys(options).length > 0) values.push(options);
 
   const member = record(target, name, { ...range, ...options });

@@ -9,12 +9,14 @@ const ts = createRequire(new URL("../../typescript/", import.meta.url))("typescr
 const program = ts.createProgram([index], { strict: true, types: [], lib: ["lib.esnext.d.ts"] });
 const checker = program.getTypeChecker();
 const isOwn = (node) => node?.getSourceFile().fileName.startsWith(dirname(index));
+// `Type.isClass` misses a generic class with its arguments, such as `Stream<Body>`.
+const isClass = (type) => Boolean(type.symbol?.flags & ts.SymbolFlags.Class);
 
 function print(name, declaration) {
   console.log(name);
   for (const parameter of declaration.parameters) {
     const type = checker.getTypeAtLocation(parameter);
-    for (const choice of (type.isUnion() ? type.types : [type]).filter((it) => !it.isClass())) {
+    for (const choice of (type.isUnion() ? type.types : [type]).filter((it) => !isClass(it))) {
       const options = choice.getProperties().filter((it) => isOwn(it.declarations?.[0]));
       for (const option of options) console.log(`${name}(${option.name})`);
     }

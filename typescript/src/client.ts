@@ -1,7 +1,7 @@
 import { bytes, type Data, integer } from "./arguments.js";
 import { type CallOptions, Connection } from "./connection.js";
 import { AtollError, hasCode } from "./errors.js";
-import type { Job } from "./job.js";
+import type { Awaitable, Job } from "./job.js";
 import { Keyspace } from "./keyspace.js";
 import { Admin } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
@@ -46,9 +46,7 @@ export async function connect(options: ConnectOptions | string = {}): Promise<Cl
 const FORMAT_MIN = 7;
 
 async function checkFormat(connection: Connection, signal: AbortSignal | undefined): Promise<void> {
-  const { nodes } = await connection.read(Admin.clusterStatus, {}, { signal });
-  // The first release leaves the field empty.
-  const format = Math.max(1, ...nodes.map((it) => it.format));
+  const format = await connection.format({ signal });
   if (format >= FORMAT_MIN) return;
   const message =
     `the cluster has format ${format}, and this version of Atoll needs format ${FORMAT_MIN} or later: ` +
@@ -111,15 +109,19 @@ export class Client implements AsyncDisposable {
   }
 
   /** Runs `handler` for the jobs of several queues: in strict order, or by `weights`. */
-  work(streams: readonly Stream[], handler: (job: Job) => unknown, options: WorkOnQueuesOptions = {}): Promise<Runner> {
+  work<Body, Result>(
+    streams: readonly Stream<Body, Result>[],
+    handler: (job: Job<Body>) => Awaitable<NoInfer<Result>>,
+    options: WorkOnQueuesOptions<Body> = {},
+  ): Promise<Runner> {
     return Runner.start(this.#connection, streams, { plain: handler }, options);
   }
 
   /** As `work`, in a transaction that also acknowledges the job. So its writes happen exactly once. */
-  workInTransaction(
-    streams: readonly Stream[],
-    handler: (tx: Transaction, job: Job) => unknown,
-    options: WorkOnQueuesOptions = {},
+  workInTransaction<Body, Result>(
+    streams: readonly Stream<Body, Result>[],
+    handler: (tx: Transaction, job: Job<Body>) => Awaitable<NoInfer<Result>>,
+    options: WorkOnQueuesOptions<Body> = {},
   ): Promise<Runner> {
     return Runner.start(this.#connection, streams, { inTransaction: handler }, options);
   }

@@ -118,6 +118,11 @@ export class Connection {
     return limitMs;
   }
 
+  /** The span of the caller, if the program has a way to tell it. */
+  traceparent(): string | undefined {
+    return this.#settings.traceparent?.();
+  }
+
   /** Sends a call in the order of its key. Its timeout counts from now. */
   inOrder<Item, R>(turn: Turn<Item, R>, options: CallOptions | undefined): Promise<R> {
     return this.#order.run(turn, this.timeoutOf(options), options?.signal);
@@ -314,6 +319,13 @@ export class Connection {
         this.#repeat(method, request, deadline, { ...options, signal, detour, isBeside: true });
       return race({ attempt, answer, happened }, repeat);
     }
+  }
+
+  /** Asks for the cluster format. */
+  async format(options: CallOptions): Promise<number> {
+    const { nodes } = await this.read(Admin.clusterStatus, {}, options);
+    // The first release leaves the field empty.
+    return Math.max(1, ...nodes.map((it) => it.format));
   }
 
   /** Whether a node has named its cluster, as those of the previous release don't. */

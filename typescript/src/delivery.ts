@@ -4,7 +4,7 @@ import type { Guard } from "./generated/atoll/v1/atoll.js";
 import type { StreamDelivery } from "./generated/atoll/v1/streams.js";
 import { Message } from "./message.js";
 import { CALL, checkOptions } from "./options.js";
-import type { StreamName } from "./stream.js";
+import type { Stream } from "./stream.js";
 import type { Duration, Time } from "./time.js";
 import { runTransaction, type Transaction } from "./transaction.js";
 import { ignore, startTimer } from "./waiting.js";
@@ -19,8 +19,7 @@ export interface NakOptions {
 /** @internal The worker of a delivery. */
 export interface DeliveryOwner {
   readonly connection: Connection;
-  readonly join: StreamName & { consumer: Buffer; ttlMs: number };
-  readonly guards: Guard[];
+  readonly join: { consumer: Buffer; ttlMs: number };
   readonly stopped: AbortSignal;
   acknowledge(delivery: Delivery, options: CallOptions): Promise<void>;
   /** A transaction that ends the delivery is sent, or has failed. */
@@ -42,8 +41,6 @@ export class Delivery extends Message {
   readonly guards: Guard[];
   /** @internal Why the last call with an ack or nak has failed. */
   lastError: unknown;
-  /** @internal */
-  onHoldEnded: (() => void) | undefined;
   readonly #owner: DeliveryOwner;
   readonly #wire: StreamDelivery;
   readonly #holdTimer: NodeJS.Timeout | undefined;
@@ -51,21 +48,17 @@ export class Delivery extends Message {
   #hasEnded = false;
 
   /** @internal */
-  constructor(owner: DeliveryOwner, delivery: StreamDelivery) {
+  constructor(owner: DeliveryOwner, { name, guards }: Stream<unknown>, delivery: StreamDelivery) {
     super(delivery.message, delivery.partition);
     this.failures = Number(delivery.failures);
     this.#owner = owner;
     this.#wire = delivery;
-    this.guards = owner.guards;
-    const { keyspace, stream, consumer } = owner.join;
-    this.keyspace = keyspace;
-    this.receipt = { stream, consumer, offset: this.offset, token: delivery.token };
+    this.guards = guards;
+    this.keyspace = name.keyspace;
+    this.receipt = { stream: name.stream, consumer: owner.join.consumer, offset: this.offset, token: delivery.token };
     if (delivery.holdMs === 0n) return;
     // After the hold time, the cluster takes the message back.
-    this.#holdTimer = startTimer(Number(delivery.holdMs), () => {
-      this.onHoldEnded?.();
-      this.end();
-    })?.unref();
+    this.#holdTimer = startTimer(Number(delivery.holdMs), () => this.end())?.unref();
   }
 
   /** @internal */
@@ -133,10 +126,9 @@ export class Delivery extends Message {
     if (!this.#hasEnded) this.#nakTimer = startTimer(this.#owner.join.ttlMs, fail)?.unref();
   }
 
-  /** @internal Takes back `failLater`, because the program goes on. Returns whether the worker has the message. */
-  resume(): boolean {
+  /** @internal Takes back `failLater`, because the program goes on. */
+  resume(): void {
     clearTimeout(this.#nakTimer);
-    return !this.#hasEnded;
   }
 
   /** Unlike `Streams.Ack`, a transaction has an id. So a repeat learns the first outcome. */

@@ -39,6 +39,8 @@ export class NotFoundError extends AtollError {}
 export class AlreadyExistsError extends AtollError {}
 /** A lock is no longer held, or another worker has the message. */
 export class PreconditionFailedError extends AtollError {}
+/** The job whose result was asked for has become a dead letter, or was cancelled. */
+export class JobFailedError extends PreconditionFailedError {}
 /** The history that a watch needs was removed. */
 export class CompactedError extends AtollError {}
 /** A transaction conflicted with others until its timeout. */
@@ -57,6 +59,7 @@ const CLASSES = {
   NotFoundError,
   AlreadyExistsError,
   PreconditionFailedError,
+  JobFailedError,
   CompactedError,
   ConflictError,
   PermissionDeniedError,

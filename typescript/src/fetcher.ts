@@ -10,10 +10,9 @@ import { bytes, type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import { Delivery, type DeliveryOwner } from "./delivery.js";
 import { AtollError } from "./errors.js";
-import type { Guard } from "./generated/atoll/v1/atoll.js";
-import type { StreamFetchResponse, StreamJoin } from "./generated/atoll/v1/streams.js";
+import type { RunningDelivery, StreamFetchResponse, StreamJoin, StreamQueue } from "./generated/atoll/v1/streams.js";
 import { type Fields, Streams } from "./methods.js";
-import type { Stream, StreamName } from "./stream.js";
+import type { Stream } from "./stream.js";
 import type { Duration } from "./time.js";
 import { runTransaction } from "./transaction.js";
 import { Condition, endOfTurn, ignore, within } from "./waiting.js";
@@ -28,7 +27,7 @@ const ACKS_MAX = 128;
 export interface JoinOptions {
   /** The worker counts as crashed if it is silent for this time. By default 15,000. */
   ttlMs?: Duration;
-  /** The failures after which a message is a dead letter; 0 means no limit. By default the consumer's, or 5. */
+  /** The failures after which a message is a dead letter; 0 means no limit. By default 5. */
   tries?: number;
   /** A message fails if the program has it for longer. By default there is no limit. */
   holdMs?: Duration;
@@ -37,7 +36,10 @@ export interface JoinOptions {
 }
 
 /** @internal */
-export type Join = Fields<StreamJoin> & StreamName & { consumer: Buffer; prefetch: number; ttlMs: number };
+export type Join = Fields<StreamJoin> & { consumer: Buffer; prefetch: number; ttlMs: number };
+
+/** @internal */
+export type Queue = { stream: Stream<unknown>; weight?: number };
 
 /** The acks of one turn of the event loop that share a transaction. */
 interface Acks {
@@ -47,9 +49,8 @@ interface Acks {
 }
 
 /** @internal */
-export function joinOf({ name }: Stream, consumer: Data, prefetch: number, options: JoinOptions): Join {
+export function joinOf(consumer: Data, prefetch: number, options: JoinOptions): Join {
   return {
-    ...name,
     consumer: bytes(consumer),
     prefetch,
     ttlMs: Math.max(Number(milliseconds("ttlMs", options.ttlMs, 1) ?? 15_000), TTL_MS_MIN),
@@ -63,7 +64,6 @@ export function joinOf({ name }: Stream, consumer: Data, prefetch: number, optio
 export class Fetcher implements DeliveryOwner {
   readonly connection: Connection;
   readonly join: Join;
-  readonly guards: Guard[];
   readonly stopped: AbortSignal;
   /** The longest wait of a call for messages. */
   readonly waitMs: number;
@@ -75,20 +75,25 @@ export class Fetcher implements DeliveryOwner {
   readonly changed: Condition;
   /** After a crash, only a message with so many failures must be the program's only one. */
   isolateFromFailures = 0n;
-  /** By partition, since a transaction over several shards takes much longer. */
-  readonly #acks = new Map<number | undefined, Acks>();
+  readonly #streams: Stream<unknown>[];
+  /** It is empty for a single stream, which `join` names, so that nodes of 0.5.0 understand the request. */
+  readonly #queues: Fields<StreamQueue>[] = [];
+  /** By queue and partition, since a transaction over several shards takes much longer. */
+  readonly #acks = new Map<string, Acks>();
   #token = "";
   #isUnreported = false;
   #fetching: Promise<unknown> = Promise.resolve();
 
   constructor(
     connection: Connection,
+    queues: readonly Queue[],
     join: Join,
-    owner: { guards: Guard[]; stopped: AbortSignal; changed: Condition },
+    owner: { stopped: AbortSignal; changed: Condition },
   ) {
     this.connection = connection;
-    this.join = join;
-    this.guards = owner.guards;
+    this.#streams = queues.map((it) => it.stream);
+    if (queues.length > 1) this.#queues = queues.map(({ stream, weight }) => ({ ...stream.name, weight }));
+    this.join = queues.length > 1 ? join : { ...join, ...this.#streams[0]?.name };
     this.stopped = owner.stopped;
     this.changed = owner.changed;
     this.waitMs = Math.min(Math.floor(join.ttlMs / 8), WAIT_MS_MAX);
@@ -99,8 +104,11 @@ export class Fetcher implements DeliveryOwner {
     return waitMs + Math.min(this.join.ttlMs / 4, ANSWER_MS_MAX);
   }
 
-  /** Asks for up to `room` messages. The first call only joins. Only one call may be in progress. */
-  fetch(room: number, waitMs: number, options: RepeatOptions) {
+  /**
+   * Asks for up to `room` messages, and which of `running` are lost. The first call only joins. Only one
+   * call may be in progress.
+   */
+  fetch(room: number, waitMs: number, options: RepeatOptions, running: RunningDelivery[] = []) {
     const { join } = this;
     const inProgress = join.prefetch - Math.max(0, room);
     const request = {
@@ -111,6 +119,8 @@ export class Fetcher implements DeliveryOwner {
       reportLater: true,
       unreported: this.#isUnreported,
       isolateFromFailures: this.isolateFromFailures,
+      queues: this.#queues,
+      running,
     };
     const fetching = this.connection.poll(Streams.fetch, request, options).then((it) => this.#onResponse(it));
     this.#fetching = fetching;
@@ -156,16 +166,19 @@ export class Fetcher implements DeliveryOwner {
   #onResponse(response: StreamFetchResponse) {
     this.#token = response.worker;
     this.#isUnreported = response.unreported;
-    const deliveries = response.deliveries.map((wire) => new Delivery(this, wire));
+    const deliveries = response.deliveries.map(
+      (wire) => new Delivery(this, this.#streams[wire.queue] as Stream<unknown>, wire),
+    );
     for (const delivery of deliveries) this.deliveries.add(delivery);
-    return { deliveries, pauseMs: Number(response.pauseMs), rejoined: response.rejoined };
+    const { rejoined, lost, problems } = response;
+    return { deliveries, pauseMs: Number(response.pauseMs), rejoined, lost, problems };
   }
 
   #acksFor(delivery: Delivery, limits: CallOptions): Acks {
     const { signal } = limits;
     const timeoutMs = this.connection.timeoutOf(limits);
-    const { partition } = delivery;
-    const open = this.#acks.get(partition);
+    const source = `${delivery.wire.queue}/${delivery.partition ?? 0}`;
+    const open = this.#acks.get(source);
     const hasSameLimits = open && open.options.signal === signal && open.options.timeoutMs === timeoutMs;
     if (hasSameLimits && open.deliveries.length < ACKS_MAX && !open.deliveries.includes(delivery)) {
       open.deliveries.push(delivery);
@@ -174,16 +187,17 @@ export class Fetcher implements DeliveryOwner {
     const deliveries = [delivery];
     const options = { signal, timeoutMs };
     const commit = () => {
-      if (this.#acks.get(partition) === acks) this.#acks.delete(partition);
+      if (this.#acks.get(source) === acks) this.#acks.delete(source);
       return runTransaction(this.connection, (tx) => deliveries.forEach((it) => tx.ack(it)), options);
     };
     const acks: Acks = { deliveries, options, committed: endOfTurn().then(commit) };
-    this.#acks.set(partition, acks);
+    this.#acks.set(source, acks);
     return acks;
   }
 
   async #leave(): Promise<void> {
     const { keyspace, stream, consumer } = this.join;
-    if (this.#token) await this.connection.poll(Streams.leave, { keyspace, stream, consumer, worker: this.#token }, {});
+    const request = { keyspace, stream, consumer, worker: this.#token, queues: this.#queues };
+    if (this.#token) await this.connection.poll(Streams.leave, request, {});
   }
 }

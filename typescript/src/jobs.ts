@@ -2,11 +2,12 @@
 
 import { inspect } from "node:util";
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions } from "./connection.js";
 import { invalid } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/streams.js";
 import { Message, PUBLISH, type PublishOptions } from "./message.js";
+import { checkOptions, numberOf } from "./options.js";
 import { type Duration, durationMs, epochMs, isDuration, type Time } from "./time.js";
 
 /** A node keeps no more bytes of a reason. */
@@ -15,6 +16,9 @@ const CAUSE = "; cause: ";
 const CAUSES_MAX = 32;
 const CAUSE_LENGTH_MIN = 160;
 const PAGE_ITEMS_MAX = 1000;
+const BACKOFF_FIRST_MS = 1000n;
+const BACKOFF_MAX_MS = 3_600_000n;
+const DELAY_MS_MAX = 366n * 86_400_000n;
 
 export type QueuedJobState = "waiting" | "delayed" | "in_progress" | "retrying" | "dead";
 
@@ -25,15 +29,34 @@ export interface PublishedJob {
   duplicate: boolean;
 }
 
-export interface JobOptions extends PublishOptions {
+/** The pause after a job's first failure, which doubles with each further one. */
+export interface Backoff {
+  /** By default 1,000. */
+  firstMs?: Duration;
+  /** By default an hour, or `firstMs` if that is longer. */
+  maxMs?: Duration;
+  /** From 0, the default, to 1. A random part of the pause, up to this one, is left out. */
+  jitter?: number;
+}
+
+/** They replace the options of the runner for one job. */
+export interface RetryOptions {
+  /** The failures after which the job is a dead letter; 0 means no limit. */
+  tries?: number;
+  backoff?: Backoff;
+}
+
+export interface JobOptions extends PublishOptions, RetryOptions {
   /** The job replaces those of this name that wait. `cancelNamedJob` cancels it. */
   name?: Data;
   /** With `name`: a job of that name that waits stays, and this one is a `duplicate`. */
   keepExisting?: boolean;
+  /** With `name`: the job's progress and its result or error are kept for so long, for `jobStatus` and `jobResult`. */
+  keepMs?: Duration;
 }
 
 /** @internal */
-export const JOB = [...PUBLISH, "name", "keepExisting"];
+export const JOB = [...PUBLISH, "name", "keepExisting", "keepMs", "tries", "backoff"];
 
 export interface QueuedJob {
   /** A job gets a new id when it becomes a dead letter, and when that is retried. */
@@ -47,6 +70,8 @@ export interface QueuedJob {
   /** The session of the worker that has it. */
   worker: bigint | undefined;
   workerHost: string | undefined;
+  /** When that worker has begun it. */
+  startedAt: Date | undefined;
 }
 
 export interface ListJobsOptions extends CallOptions {
@@ -70,6 +95,7 @@ export function queuedJob(job: wire.QueuedJob): QueuedJob {
     dueAt: job.dueAtMs === undefined ? undefined : new Date(Number(job.dueAtMs)),
     worker: job.worker,
     workerHost: job.workerHost || undefined,
+    startedAt: job.startedAtMs === undefined ? undefined : new Date(Number(job.startedAtMs)),
   };
 }
 
@@ -78,6 +104,36 @@ export function namingOf({ name, keepExisting }: JobOptions): { name: Buffer; ke
   if (name !== undefined) return { name: bytes(name), keepExisting: Boolean(keepExisting) };
   if (keepExisting) throw invalid("keepExisting needs a name");
   return undefined;
+}
+
+/** @internal */
+export function backoffOf(backoff: Backoff): wire.Backoff {
+  checkOptions(backoff, ["firstMs", "maxMs", "jitter"]);
+  const firstMs = milliseconds("firstMs", backoff.firstMs) ?? BACKOFF_FIRST_MS;
+  const maxMs = milliseconds("maxMs", backoff.maxMs) ?? (firstMs > BACKOFF_MAX_MS ? firstMs : BACKOFF_MAX_MS);
+  const jitter = numberOf("jitter", backoff.jitter ?? 0);
+  if (maxMs < firstMs || maxMs > DELAY_MS_MAX) {
+    throw invalid(`maxMs is ${maxMs}, but must be from firstMs, which is ${firstMs}, to 366 days`);
+  }
+  if (!(jitter >= 0 && jitter <= 1)) throw invalid(`jitter is ${jitter}, but must be from 0 to 1`);
+  return { firstMs, maxMs, jitter };
+}
+
+/** @internal The headers that carry these options to a runner, as in docs/formats/job-outcomes.md. */
+export function jobHeadersOf({ tries, backoff, keepMs, name }: JobOptions): wire.MessageHeader[] {
+  const headers: wire.MessageHeader[] = [];
+  const add = (header: string, ...value: Data[]) =>
+    headers.push({ name: bytes(header), value: Buffer.concat(value.map(bytes)) });
+  if (tries !== undefined) add("atoll-tries", String(integer("tries", tries)));
+  if (backoff) {
+    const { firstMs, maxMs, jitter } = backoffOf(backoff);
+    add("atoll-backoff", `${firstMs},${maxMs},${jitter}`);
+  }
+  if (keepMs !== undefined) {
+    if (name === undefined) throw invalid("keepMs needs a name");
+    add("atoll-keep", String(milliseconds("keepMs", keepMs, 1)), ":", name);
+  }
+  return headers;
 }
 
 /** @internal */
@@ -141,7 +197,7 @@ export function reasonText(reason: unknown): string {
   }
 }
 
-/** An error of another context, as in Jest, is no instance of this `Error`. */
-function isError(value: unknown): value is Error {
+/** @internal An error of another context, as in Jest, is no instance of this `Error`. */
+export function isError(value: unknown): value is Error {
   return value instanceof Error || Error.isError(value);
 }

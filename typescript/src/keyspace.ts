@@ -10,6 +10,7 @@ import {
   spanOf,
   spanToDelete,
 } from "./arguments.js";
+import { jsonBodies, type JsonStreamOptions, RAW_BODIES } from "./bodies.js";
 import type { CallOptions, Command, Connection, RepeatOptions } from "./connection.js";
 import { AtollError, hasCode } from "./errors.js";
 import type { Guard, KeyValue, LeaderlessWrite, RangeRequest } from "./generated/atoll/v1/atoll.js";
@@ -189,7 +190,12 @@ export class Keyspace {
 
   /** Returns a handle, without checking that the stream exists. */
   stream(name: Data): Stream {
-    return new Stream(this.#connection, this.name, bytes(name), this.guards);
+    return new Stream(this.#connection, this, bytes(name), RAW_BODIES);
+  }
+
+  /** As `stream`, for bodies that are JSON. Its calls take values, and handlers find them in `job.data`. */
+  jsonStream<Body, Result = unknown>(name: Data, options: JsonStreamOptions<Body> = {}): Stream<Body, Result> {
+    return new Stream(this.#connection, this, bytes(name), jsonBodies(options));
   }
 
   #writeInOrder(item: KeyCall, key: Buffer, size: number, options: CallOptions | undefined): Promise<KeyResult> {

@@ -50,8 +50,9 @@ export class Message {
 }
 
 /** @internal */
-export function newMessage(body: Data, options: PublishOptions): Fields<wire.NewStreamMessage> {
+export function newMessage(body: Data, options: PublishOptions, traceparent?: string): Fields<wire.NewStreamMessage> {
   const headers = Object.entries(options.headers ?? {});
+  if (traceparent && options.headers?.traceparent === undefined) headers.push(["traceparent", traceparent]);
   return {
     body: bytes(body),
     id: idOf(options.id ?? ""),

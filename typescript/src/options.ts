@@ -9,23 +9,31 @@ type Type = [description: string, fits: (value: unknown) => boolean];
 
 const FLAG: Type = ["true or false", (it) => typeof it === "boolean" || it === 0 || it === 1];
 const TEXT: Type = ["a string", (it) => typeof it === "string"];
+const FUNCTION: Type = ["a function", (it) => typeof it === "function"];
 const RECORD: Type = ["a plain object", isPlain];
 
 /** A name has the same type in all calls. Numbers, times and data are checked where they are converted. */
 const TYPES: Record<string, Type> = {
+  around: FUNCTION,
+  backoff: RECORD,
+  binary: TEXT,
   byKey: FLAG,
   copies: TEXT,
   cron: TEXT,
   descending: FLAG,
+  each: RECORD,
   endpoints: ["a string or an array of strings", (it) => typeof it === "string" || isTexts(it)],
   follow: FLAG,
+  force: FLAG,
   headers: RECORD,
   keepExisting: FLAG,
   lease: ["a lease", (it) => typeof (it as { id?: unknown }).id === "bigint"],
   missed: TEXT,
-  onLost: ["a function", (it) => typeof it === "function"],
-  onError: ["a function", (it) => typeof it === "function"],
+  onDead: FUNCTION,
+  onError: FUNCTION,
+  onLost: FUNCTION,
   overlap: TEXT,
+  parse: FUNCTION,
   password: TEXT,
   protocol: TEXT,
   queue: TEXT,
@@ -37,6 +45,7 @@ const TYPES: Record<string, Type> = {
   timeZone: TEXT,
   tls: ["a plain object", (it) => it === false || isPlain(it)],
   tlsDir: TEXT,
+  traceparent: FUNCTION,
   user: TEXT,
   weights: ["an array", Array.isArray],
   work: FLAG,

@@ -184,7 +184,8 @@ export class Publisher {
   }
 }
 
-function sizeOf({ body, id, key, subject, headers = [] }: NewMessage): number {
+/** @internal */
+export function sizeOf({ body, id, key, subject, headers = [] }: NewMessage): number {
   const fields = [body, id, key, subject, ...headers.flatMap((it) => [it.name, it.value])];
   return fields.reduce((sum, it) => sum + (it?.length ?? 0), 0);
 }

@@ -22,6 +22,8 @@ export interface ConnectOptions {
   user?: string;
   /** By default the first line of the file ATOLL_PASSWORD_FILE. */
   password?: string;
+  /** Returns the current span as in W3C Trace Context. Messages for streams get it as their header `traceparent`. */
+  traceparent?: () => string | undefined;
   /** Ends the attempt to connect. */
   signal?: AbortSignal;
 }
@@ -30,7 +32,7 @@ export type Settings = ReturnType<typeof settingsOf>;
 
 /** Completes the options from the environment. */
 export function settingsOf(options: ConnectOptions) {
-  checkOptions(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
+  checkOptions(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "traceparent", "signal"]);
   const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
   const list = typeof endpoints === "string" ? endpoints : endpoints.join();
   const addresses = list.split(",").map((address) => address.trim());
@@ -38,7 +40,7 @@ export function settingsOf(options: ConnectOptions) {
   const wrong = addresses.findIndex((address) => !/^([\w.-]+|\[[\w:.]+\]):\d+$/.test(address));
   if (wrong >= 0) throw invalid(`endpoint ${wrong + 1} does not have the form host:port`);
   const timeoutMs = Number(milliseconds("timeoutMs", options.timeoutMs, 1) ?? 10_000);
-  return { addresses, timeoutMs, tls: tlsOf(options), login: loginOf(options) };
+  return { addresses, timeoutMs, tls: tlsOf(options), login: loginOf(options), traceparent: options.traceparent };
 }
 
 function tlsOf({ tls, tlsDir }: ConnectOptions): { ca: Buffer; cert?: Buffer; key?: Buffer } | undefined {

@@ -1,11 +1,16 @@
 import { bytes, type Data, integer, milliseconds } from "./arguments.js";
+import type { Bodies } from "./bodies.js";
 import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import * as controls from "./controls.js";
 import { invalid } from "./errors.js";
 import type { Guard } from "./generated/atoll/v1/atoll.js";
-import type { Job } from "./job.js";
+import type { NewStreamMessage } from "./generated/atoll/v1/streams.js";
+import type { Awaitable, Job } from "./job.js";
+import { followJob, jobResult, type JobStatus, jobStatus } from "./job-status.js";
 import * as jobs from "./jobs.js";
+import { joinRequestsOf, type PublishJoinOptions } from "./join.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
+import type { Keyspace } from "./keyspace.js";
 import { Message, newMessage, PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv, type Method, Streams } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
@@ -16,13 +21,16 @@ import type { Duration, Time } from "./time.js";
 import type { Transaction } from "./transaction.js";
 import { type ConsumeOptions, Worker } from "./worker.js";
 
-export interface StreamOptions extends CallOptions {
-  /** A message is removed once every consumer has acknowledged it. */
-  work?: boolean;
+export interface StreamLimits extends CallOptions {
   maxAgeMs?: Duration;
   /** By default 1 GiB. */
   maxBytes?: number;
   maxMessages?: number;
+}
+
+export interface StreamOptions extends StreamLimits {
+  /** A message is removed once every consumer has acknowledged it. */
+  work?: boolean;
   partitions?: number;
   /** Patterns of the subjects whose messages the stream stores. */
   subjects?: string[];
@@ -67,24 +75,30 @@ export interface StreamName {
   stream: Buffer;
 }
 
-/** A durable sequence of messages. */
-export class Stream {
+/** A durable sequence of messages. `Body` is what it publishes, and `Result` is what its handlers return. */
+export class Stream<Body = Data, Result = unknown> {
   /** @internal */
   readonly name: StreamName;
   /** @internal */
   readonly guards: Guard[];
+  /** @internal */
+  readonly keyspace: Keyspace;
+  /** @internal */
+  readonly bodies: Bodies<Body>;
   readonly #connection: Connection;
   readonly #publisher: Publisher;
 
   /** @internal */
-  constructor(connection: Connection, keyspace: string, stream: Buffer, guards: Guard[]) {
-    this.guards = guards;
-    this.name = { keyspace, stream };
+  constructor(connection: Connection, keyspace: Keyspace, stream: Buffer, bodies: Bodies<Body>) {
+    this.name = { keyspace: keyspace.name, stream };
+    this.guards = keyspace.guards;
+    this.keyspace = keyspace;
+    this.bodies = bodies;
     this.#connection = connection;
-    this.#publisher = new Publisher(connection, this.name, guards);
+    this.#publisher = new Publisher(connection, this.name, this.guards);
   }
 
-  /** Does nothing if the stream exists with the same options. */
+  /** Does nothing if the stream exists with the same options. A limit that is left out matches any. */
   async create(options: StreamOptions = {}): Promise<void> {
     checkOptions(options, ["work", "maxAgeMs", "maxBytes", "maxMessages", "partitions", "subjects", ...CALL]);
     const limits = {
@@ -98,28 +112,76 @@ export class Stream {
     await this.#configure(Streams.create, request, options);
   }
 
+  /** Changes the limits that are given. 0 removes the limit of the age or of the number of messages. */
+  async update(options: StreamLimits): Promise<void> {
+    checkOptions(options, ["maxAgeMs", "maxBytes", "maxMessages", ...CALL]);
+    const limits = {
+      maxAgeMs: milliseconds("maxAgeMs", options.maxAgeMs),
+      maxBytes: integer("maxBytes", options.maxBytes, 1),
+      maxMessages: integer("maxMessages", options.maxMessages),
+    };
+    await this.#configure(Streams.update, { ...this.name, ...limits }, options);
+  }
+
   /** Returns when the message is durable. `duplicate` says that its `id` was known. */
   async publish(
-    body: Data,
+    body: Body,
     options: PublishOptions & CallOptions = {},
   ): Promise<{ offset: bigint; partition: number | undefined; duplicate: boolean }> {
     checkOptions(options, [...PUBLISH, ...CALL]);
-    const { offset, partition, duplicate } = await this.#publisher.publish(newMessage(body, options), options);
+    const { offset, partition, duplicate } = await this.#publisher.publish(this.messageOf(body, options), options);
     return { offset, partition, duplicate };
   }
 
   /** As `publish`, and returns the id of the job. */
-  publishJob(body: Data, options: jobs.JobOptions & CallOptions = {}): Promise<jobs.PublishedJob> {
+  publishJob(body: Body, options: jobs.JobOptions & CallOptions = {}): Promise<jobs.PublishedJob> {
     return this.#publishJob(body, options);
   }
 
   /** As `publishJob`, for a job that is due at `time` by the cluster's clock. */
   async publishJobAt(
-    body: Data,
+    body: Body,
     time: Time,
     options: Omit<jobs.JobOptions, "delayMs"> & CallOptions = {},
   ): Promise<jobs.PublishedJob> {
     return this.#publishJob(body, options, jobs.dueTime(time));
+  }
+
+  /**
+   * Publishes a job for each of `bodies`. When all have succeeded or died, one job with `lastBody` goes to
+   * `lastStream`. Within a day, a repeat with the same `id` publishes only the jobs that are missing.
+   */
+  async publishJoin<Last>(
+    id: Data,
+    bodies: Iterable<Body>,
+    lastStream: Stream<Last>,
+    lastBody: NoInfer<Last>,
+    options: PublishJoinOptions = {},
+  ): Promise<{ duplicate: boolean }> {
+    let duplicate = true;
+    for (const request of joinRequestsOf({ id, stream: this, bodies, lastStream, lastBody }, options)) {
+      const page = await this.#configure(Streams.publishJoin, request, options);
+      duplicate &&= page.duplicate;
+    }
+    return { duplicate };
+  }
+
+  /** Returns the status of the last job with this name, or undefined if the name has neither a job nor an outcome. */
+  jobStatus(name: Data, options?: CallOptions): Promise<JobStatus<Result> | undefined> {
+    return jobStatus(this.#connection, this.name, name, options);
+  }
+
+  /**
+   * Yields the status of a named job whenever it has changed, until the job has ended. By default it waits without
+   * a limit, also through outages. It fails with `NotFoundError` if the name has neither a job nor an outcome.
+   */
+  followJob(name: Data, options: CallOptions = {}): AsyncGenerator<JobStatus<Result>, void> {
+    return followJob(this.#connection, this.name, name, options);
+  }
+
+  /** Waits as `followJob` does, and returns the handler's result. A dead or cancelled job gives a `JobFailedError`. */
+  jobResult(name: Data, options: CallOptions = {}): Promise<Result> {
+    return jobResult(this.#connection, this.name, name, options);
   }
 
   /** Returns a page, which may be empty although it has a `next`. */
@@ -142,13 +204,12 @@ export class Stream {
     return { ...others, in_progress: inProgress };
   }
 
-  /** Removes a job of a work stream, or a dead letter, unless a worker has it. */
-  async cancelJob(id: string, options?: CallOptions): Promise<jobs.JobOutcome> {
-    checkOptions(options);
+  /** Removes a job of a work stream, or a dead letter. If a worker has it, that takes `force`, which aborts `job.signal`. */
+  async cancelJob(id: string, options: { force?: boolean } & CallOptions = {}): Promise<jobs.JobOutcome> {
+    checkOptions(options, ["force", ...CALL]);
     await this.#checkGuards(options);
-    return jobs.jobOutcome(
-      await this.#connection.command(Streams.cancelJob, { ...this.name, job: bytes(id).toString() }, options),
-    );
+    const request = { ...this.name, job: bytes(id).toString(), force: options.force };
+    return jobs.jobOutcome(await this.#connection.command(Streams.cancelJob, request, options));
   }
 
   /** Removes the jobs of a name that wait. The outcome is "done" if there was one. */
@@ -219,8 +280,12 @@ export class Stream {
   }
 
   /** Publishes a message at recurring times, with its time in the header `atoll-due`. A repeat changes nothing. */
-  async setSchedule(name: Data, body: Data, options: controls.ScheduleOptions): Promise<controls.ScheduleInfo> {
-    const request = { ...this.name, name: bytes(name), schedule: controls.scheduleOf(body, options) };
+  async setSchedule(name: Data, body: Body, options: controls.ScheduleOptions): Promise<controls.ScheduleInfo> {
+    const request = {
+      ...this.name,
+      name: bytes(name),
+      schedule: controls.scheduleOf(this.bodies.encode(body), options),
+    };
     return controls.scheduleInfo(await this.#configure(Streams.setSchedule, request, options));
   }
 
@@ -302,18 +367,28 @@ export class Stream {
   }
 
   /** Runs `handler` for each job. A return acknowledges the job, and an exception fails it. */
-  work(handler: (job: Job) => unknown, options: WorkOptions = {}): Promise<Runner> {
+  work(handler: (job: Job<Body>) => Awaitable<Result>, options: WorkOptions<Body> = {}): Promise<Runner> {
     return Runner.start(this.#connection, [this], { plain: handler }, options);
   }
 
   /** As `work`, in a transaction that also acknowledges the job. So its writes happen exactly once. */
-  workInTransaction(handler: (tx: Transaction, job: Job) => unknown, options: WorkOptions = {}): Promise<Runner> {
+  workInTransaction(
+    handler: (tx: Transaction, job: Job<Body>) => Awaitable<Result>,
+    options: WorkOptions<Body> = {},
+  ): Promise<Runner> {
     return Runner.start(this.#connection, [this], { inTransaction: handler }, options);
   }
 
-  async #publishJob(body: Data, options: jobs.JobOptions & CallOptions, dueAtMs?: bigint): Promise<jobs.PublishedJob> {
+  /** @internal */
+  messageOf(body: Body, options: jobs.JobOptions): Fields<NewStreamMessage> {
+    const message = newMessage(this.bodies.encode(body), options, this.#connection.traceparent());
+    message.headers?.push(...jobs.jobHeadersOf(options));
+    return message;
+  }
+
+  async #publishJob(body: Body, options: jobs.JobOptions & CallOptions, dueAtMs?: bigint): Promise<jobs.PublishedJob> {
     checkOptions(options, [...jobs.JOB, ...CALL]);
-    const message = newMessage(body, options);
+    const message = this.messageOf(body, options);
     const naming = jobs.namingOf(options);
     if (naming) return this.#publisher.publishNamed({ ...naming, message, dueAtMs }, options);
     return jobs.publishedJob(await this.#publisher.publish({ ...message, dueAtMs, needsJobId: true }, options));

@@ -24,11 +24,11 @@ import type { CallOptions, Connection } from "./connection.js";
 import type { Delivery, NakOptions } from "./delivery.js";
 import { AtollError, closed, hasCode, invalid, withOutcome } from "./errors.js";
 import * as wire from "./generated/atoll/v1/atoll.js";
-import { PublishedMessage } from "./generated/atoll/v1/streams.js";
+import { type NamedJob, PublishedMessage } from "./generated/atoll/v1/streams.js";
 import { dueTime, JOB, type JobOptions, namingOf, postponementOf, publishedJob, reasonText } from "./jobs.js";
 import type { Keyspace } from "./keyspace.js";
 import { guardOf, type HeldLock } from "./lock.js";
-import { newMessage, PUBLISH, type PublishOptions } from "./message.js";
+import { PUBLISH, type PublishOptions } from "./message.js";
 import { type Fields, Kv } from "./methods.js";
 import { checkOptions } from "./options.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
@@ -36,8 +36,8 @@ import type { Stream } from "./stream.js";
 import type { Duration, Time } from "./time.js";
 import { sleep } from "./waiting.js";
 
-const { MOD_REVISION, COUNT } = wire.Compare_Target;
-const { EQUAL, LESS } = wire.Compare_Relation;
+const { MOD_REVISION, COUNT, VALUE } = wire.Compare_Target;
+const { EQUAL, LESS, NOT_EQUAL } = wire.Compare_Relation;
 const SCAN_KEYS_MAX = 100_000;
 const SCAN_BYTES_MAX = 64 << 20;
 /** Short, because the cluster reserves the keys for the next try for only one to four seconds. */
@@ -139,25 +139,35 @@ export class Transaction {
     this.#part(keyspace).writes.set(textOf(deleted), { key: deleted });
   }
 
-  publish(stream: Stream, body: Data, options: PublishOptions = {}): void {
+  publish<Body>(stream: Stream<Body>, body: NoInfer<Body>, options: PublishOptions = {}): void {
     checkOptions(options, PUBLISH);
-    const publish = { stream: stream.name.stream, messages: [newMessage(body, options)] };
+    const publish = { stream: stream.name.stream, messages: [stream.messageOf(body, options)] };
     this.#addStep(stream, { publish });
   }
 
   /** As `publish`. Read the result after the commit. */
-  publishJob(stream: Stream, body: Data, options: JobOptions = {}): Publication {
+  publishJob<Body>(stream: Stream<Body>, body: NoInfer<Body>, options: JobOptions = {}): Publication {
     return this.#addJob(stream, body, options);
   }
 
   /** Publishes a job that is due at `time`. Read the result after the commit. */
-  publishAt(stream: Stream, body: Data, time: Time, options: Omit<JobOptions, "delayMs"> = {}): Publication {
+  publishAt<Body>(
+    stream: Stream<Body>,
+    body: NoInfer<Body>,
+    time: Time,
+    options: Omit<JobOptions, "delayMs"> = {},
+  ): Publication {
     return this.#addJob(stream, body, options, { dueAtMs: dueTime(time) });
   }
 
-  #addJob(stream: Stream, body: Data, options: JobOptions, due?: { dueAtMs: bigint | undefined }): Publication {
+  #addJob<Body>(
+    stream: Stream<Body>,
+    body: Body,
+    options: JobOptions,
+    due?: { dueAtMs: bigint | undefined },
+  ): Publication {
     checkOptions(options, JOB);
-    const message = newMessage(body, options);
+    const message = stream.messageOf(body, options);
     const naming = namingOf(options);
     // With an id or a name, the result names the partition.
     if (!message.id?.length && !naming) message.id = bytes(randomUUID());
@@ -179,16 +189,16 @@ export class Transaction {
   }
 
   /** The transaction also commits if the cancel comes too late. Read `isCancelled` after the commit. */
-  cancelJob(stream: Stream, id: string): { readonly isCancelled: boolean } {
+  cancelJob(stream: Stream<unknown>, id: string): { readonly isCancelled: boolean } {
     return this.#addCancel(stream, { cancel: { stream: stream.name.stream, job: bytes(id).toString() } });
   }
 
   /** As `cancelJob`, for the jobs of a name that wait. */
-  cancelNamedJob(stream: Stream, name: Data): { readonly isCancelled: boolean } {
+  cancelNamedJob(stream: Stream<unknown>, name: Data): { readonly isCancelled: boolean } {
     return this.#addCancel(stream, { cancelNamed: { stream: stream.name.stream, name: bytes(name) } });
   }
 
-  #addCancel(stream: Stream, step: Fields<wire.TxnStep>): { readonly isCancelled: boolean } {
+  #addCancel(stream: Stream<unknown>, step: Fields<wire.TxnStep>): { readonly isCancelled: boolean } {
     const result = this.#addStep(stream, step);
     return {
       get isCancelled() {
@@ -235,6 +245,23 @@ export class Transaction {
   guardedBy(held: HeldLock): void {
     this.#checkOpen();
     this.#guards.add(guardOf(held));
+  }
+
+  /** @internal The transaction conflicts if the key has this value at the commit. Other changes of the key don't matter. */
+  requireOtherValue(keyspace: string, key: Buffer, value: Data): void {
+    this.#part(keyspace).compares.push({ key, target: VALUE, relation: NOT_EQUAL, value: bytes(value) });
+  }
+
+  /** @internal Publishes a job that already has its form in the schema. */
+  publishEncoded(keyspace: string, stream: Buffer, job: NamedJob): void {
+    this.#part(keyspace).messages.push({ publishNamed: { stream, job } });
+  }
+
+  /** @internal Lets a try whose function has been given up end without a call, although that function still runs. */
+  abandon(): void {
+    this.#hasEnded = true;
+    this.#reading.clear();
+    this.#readCount = 0;
   }
 
   /** @internal A read that the function has not awaited counts too, with the steps that follow from it at once. */
@@ -292,7 +319,7 @@ export class Transaction {
   }
 
   /** Returns a function that gives the step's result. */
-  #addStep(stream: Stream, step: Fields<wire.TxnStep>): () => wire.TxnStepResult {
+  #addStep(stream: Stream<unknown>, step: Fields<wire.TxnStep>): () => wire.TxnStepResult {
     this.#part(stream.name.keyspace).messages.push(step);
     stream.guards.forEach((guard) => this.#guards.add(guard));
     return () => {
@@ -370,13 +397,13 @@ export class Transaction {
   }
 }
 
-/** @internal */
+/** @internal After `timeoutMs`, a conflict leads to no further try. */
 export async function runTransaction<T>(
   connection: Connection,
   body: (tx: Transaction) => T | Promise<T>,
   options: CallOptions,
+  timeoutMs = connection.timeoutOf(options),
 ): Promise<T> {
-  const timeoutMs = connection.timeoutOf(options);
   const deadline = performance.now() + timeoutMs;
   let priority = "";
   let reserving: Transaction | undefined;

@@ -32,19 +32,12 @@ export class Worker extends Feed<Delivery> {
   #draining: Promise<void> | undefined;
 
   /** @internal */
-  constructor(connection: Connection, stream: Stream, consumer: Data, options: ConsumeOptions) {
+  constructor(connection: Connection, stream: Stream<unknown>, consumer: Data, options: ConsumeOptions) {
     const from = String(options.from ?? "");
     const prefetch = Number(integer("prefetch", options.prefetch, 1) ?? 1);
-    const join = {
-      ...joinOf(stream, consumer, prefetch, options),
-      ...(/^\d+$/.test(from) ? { from } : { position: from }),
-    };
+    const join = { ...joinOf(consumer, prefetch, options), ...(/^\d+$/.test(from) ? { from } : { position: from }) };
     super(connection, options.signal);
-    this.#fetcher = new Fetcher(connection, join, {
-      guards: stream.guards,
-      stopped: this.stopped,
-      changed: this.#changed,
-    });
+    this.#fetcher = new Fetcher(connection, [{ stream }], join, { stopped: this.stopped, changed: this.#changed });
   }
 
   /** @internal Joins the consumer, and starts the background loop. */

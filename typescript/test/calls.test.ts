@@ -32,13 +32,16 @@ const put = (key: string, keyspace = ""): RawCall => ({
 });
 
 /** A call of a new worker that waits for hours. */
-async function longFetch(calls: RawCalls, db = direct): Promise<() => RawCall> {
+async function longFetch(calls: RawCalls, db = direct): Promise<() => Promise<RawCall>> {
   const stream = newName();
   await db.keyspace().stream(stream).create({ work: true });
   const join = { stream: Buffer.from(stream), consumer: Buffer.from("c"), ttlMs: 86_400_000n };
   const request = (worker: string) => StreamFetchRequest.encode(StreamFetchRequest.fromPartial({ join, worker }));
-  const { worker } = StreamFetchResponse.decode(await calls.callAlone("Streams/Fetch", request("")));
-  return () => ({ method: "Streams/Fetch", request: request(worker) });
+  // Each call gets its own worker, because a worker's second call ends the wait of its first.
+  return async () => {
+    const { worker } = StreamFetchResponse.decode(await calls.callAlone("Streams/Fetch", request("")));
+    return { method: "Streams/Fetch", request: request(worker) };
+  };
 }
 
 test("a call follows one that has succeeded or was refused for good, and is skipped after any other", async () => {
@@ -53,9 +56,9 @@ test("a call follows one that has succeeded or was refused for good, and is skip
 test("a call that waits delays no other, and ends with its timeout or its cancel", async () => {
   using calls = new RawCalls(node);
   const fetch = await longFetch(calls);
-  const waiting = calls.outcomes([fetch()]);
+  const waiting = calls.outcomes([await fetch()]);
   assert.deepEqual(await calls.outcomes([put("a")]), ["ok"]);
-  assert.match(String(await calls.outcomes([{ ...fetch(), timeoutMs: 100 }])), /^(ok|deadline_exceeded)$/);
+  assert.match(String(await calls.outcomes([{ ...(await fetch()), timeoutMs: 100 }])), /^(ok|deadline_exceeded)$/);
   calls.cancel(1n);
   assert.deepEqual(await waiting, ["indeterminate"]);
 });
@@ -84,7 +87,7 @@ test("calls that follow another are skipped at once if the node has no memory fo
   const encoded = large.request.finish();
   for (let after = 1n; !calls.replies.some((it) => it.skipped); after += 3n) {
     assert.ok(after < 1500n, "the node has taken 500 MB");
-    calls.outcomes([fetch(), { ...large, request: large.request.raw(encoded), after }]).catch(() => undefined);
+    calls.outcomes([await fetch(), { ...large, request: large.request.raw(encoded), after }]).catch(() => undefined);
     await calls.outcomes([put("a")]);
   }
 });
@@ -132,7 +135,8 @@ test("a node that stops answers the calls that have begun, and then ends their s
   const own = await Cluster.start(1);
   await using db = await own.connect();
   using calls = new RawCalls(own.endpoints.join());
-  const waiting = calls.outcomes([(await longFetch(calls, db))()]);
+  const fetch = await longFetch(calls, db);
+  const waiting = calls.outcomes([await fetch()]);
   await calls.outcomes([put("a")]);
   await own[Symbol.asyncDispose]();
   assert.deepEqual(await waiting, ["shutting_down"]);

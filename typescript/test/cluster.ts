@@ -70,6 +70,10 @@ export class Cluster implements AsyncDisposable {
     await run(ATOLL, ["dev", "stop", String(node), "--console", this.#console]);
   }
 
+  async restart(node: number): Promise<void> {
+    await run(ATOLL, ["dev", "start", String(node), "--console", this.#console]);
+  }
+
   async [Symbol.asyncDispose](): Promise<void> {
     if (this.#process.kill()) await once(this.#process, "exit");
   }

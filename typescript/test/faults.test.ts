@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { type AtollError, type Client, connect, type Transaction } from "atoll-client";
+import { AtollError, type Client, connect, type Transaction } from "atoll-client";
 
 import { AcquireRequest, ClusterStatusResponse } from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
@@ -28,6 +28,23 @@ test("a cluster from before the previous release is refused", async () => {
   };
   await assert.rejects(connectTo(6), { code: "unsupported", message: /has format 6.*upgrade the cluster/ });
   await (await connectTo(7)).close();
+});
+
+test("a runner that needs more than the previous release is refused with advice", async () => {
+  using proxy = await Proxy.start(node);
+  const status = ClusterStatusResponse.create({ nodes: [{ format: 7 }] });
+  proxy.answers.set("Admin/ClusterStatus", ClusterStatusResponse.encode(status).finish());
+  using trips = new RoundTrips();
+  trips.intercept = (attempt) => {
+    // A node of that release names no cluster, and finds no stream in a call for several queues.
+    attempt.onCluster = undefined;
+    if (attempt.path.endsWith("Fetch")) throw AtollError.from({ code: "not_found", message: "no such stream" });
+  };
+  await using db = await connect(proxy.address);
+  const queues = [db.keyspace().stream("a"), db.keyspace().stream("b")];
+  const nothing = () => undefined;
+  await assert.rejects(db.work(queues, nothing), { code: "unsupported", message: /several queues.*upgrade/ });
+  await assert.rejects(db.work(queues, nothing, { onDead: nothing }), { message: /run atoll cluster upgrade/ });
 });
 
 test("a client stays with the cluster that it met first", async () => {

@@ -6,17 +6,19 @@ import { test } from "node:test";
 import { ATOLL, Cluster, PATIENCE_MS, run } from "./cluster.ts";
 import { newProject, typeCheck } from "./project.ts";
 
-test("the examples of the manual have the right types, and run", async () => {
-  const page = readFileSync("../docs/typescript.md", "utf8");
-  const blocks = [...page.matchAll(/^```ts\n(.*?)^```$/gms)].map(([, code]) => code);
-  using project = newProject({ "page.ts": blocks.join("\n") });
-  await typeCheck(project.path, "--skipLibCheck --lib esnext page.ts");
-  await using cluster = await Cluster.start(1);
-  const env = { ...process.env, ATOLL_ENDPOINTS: cluster.endpoints.join() };
-  const { stdout } = await run(process.execPath, ["page.ts"], { cwd: project.path, env, timeout: PATIENCE_MS });
-  const printed = [...page.matchAll(/\/\/ prints (.*)/g)].map(([, line]) => `${line}\n`);
-  assert.equal(stdout, printed.join(""));
-});
+for (const name of ["typescript.md", "job-outcomes.md"]) {
+  test(`the examples of ${name} have the right types, and run`, async () => {
+    const page = readFileSync(`../docs/${name}`, "utf8");
+    const blocks = [...page.matchAll(/^```ts\n(.*?)^```$/gms)].map(([, code]) => code);
+    using project = newProject({ "page.ts": blocks.join("\n") });
+    await typeCheck(project.path, "--skipLibCheck --lib esnext page.ts");
+    await using cluster = await Cluster.start(1);
+    const env = { ...process.env, ATOLL_ENDPOINTS: cluster.endpoints.join() };
+    const { stdout } = await run(process.execPath, ["page.ts"], { cwd: project.path, env, timeout: PATIENCE_MS });
+    const printed = [...page.matchAll(/\/\/ prints (.*)/g)].map(([, line]) => `${line}\n`);
+    assert.equal(stdout, printed.join(""));
+  });
+}
 
 test("README shows the first job, and it runs", async () => {
   const program = /^```js\n(.*?)^```$/ms.exec(readFileSync("../README.md", "utf8"))?.[1] ?? "no program";

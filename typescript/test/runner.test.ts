@@ -1,16 +1,9 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { Worker } from "node:worker_threads";
 
-import {
-  AtollError,
-  type Delivery,
-  type Job,
-  NeverRetry,
-  RetryLater,
-  type Stream,
-  type Transaction,
-} from "atoll-client";
+import { AtollError, type Job, NeverRetry, RetryLater, type Stream, type Transaction } from "atoll-client";
 
 import { ATOLL, Cluster, newName, next, run, until } from "./cluster.ts";
 import { Proxy } from "./proxy.ts";
@@ -97,7 +90,7 @@ test("a handler can say that its job is never to be retried, or is to come again
     (await stream.listJobs("workers", "delayed")).jobs.map((it) => it.dueAt),
     [dueAt],
   );
-  assert.throws(() => new RetryLater(-1), { code: "invalid_argument" });
+  assert.throws(() => new RetryLater(NaN), { code: "invalid_argument" });
 });
 
 test("a refused postponement is reported, and fails its job", async () => {
@@ -253,89 +246,69 @@ test("an onError that never ends delays no job", async () => {
   await lastErrors(stream, 2);
 });
 
-test("a queue that does not answer keeps no job of another queue from beginning", async () => {
-  const [down, healthy] = [await newQueue("down"), await newQueue()];
-  const { opened, open } = gate();
+test("an ack that is not answered keeps no job of another queue from beginning", async () => {
+  const [down, healthy] = [await newQueue("down"), await newQueue("healthy")];
   const outage = gate();
-  const bodies: string[] = [];
-  const handler = (job: Job) => (bodies.push(String(job.body)), opened);
-  await using _runner = await db.work([down, healthy], handler, quiet);
-  await until(() => bodies.length > 0);
   using trips = new RoundTrips();
-  const failure = AtollError.from({ code: "no_leader", message: "no leader", retry: "now" });
-  let isDown = true;
-  trips.intercept = (_, request) => isDown && request.includes(down.name.stream) && Promise.reject(failure);
-  // Its ack waits.
-  open();
-  await healthy.publish("first");
-  await until(() => bodies.includes("first"));
-  isDown = false;
-  await down.publish("back");
-  await until(() => isEmpty(down));
-  // Its call for jobs waits.
-  trips.intercept = (_, request) => request.includes(down.name.stream) && outage.opened;
-  for (const body of ["second", "third"]) {
-    await healthy.publish(body);
-    await until(() => bodies.includes(body));
-  }
+  trips.intercept = ({ path }, request) =>
+    path.endsWith("Transact") && request.includes(down.name.stream) && outage.opened;
+  await using _runner = await db.work([down, healthy], () => undefined);
+  await until(() => isEmpty(healthy));
   outage.open();
 });
 
-test("a job that arrives after another queue has taken the room goes to another worker", async () => {
-  const [slow, other] = [await newQueue(), await newQueue("first")];
-  const [first, second, answer] = [gate(), gate(), gate()];
+test("a job that can't begin, because an ack has not been answered, goes to another worker", async () => {
+  const stream = await newQueue("first", "second");
+  const answer = gate();
   const bodies: string[] = [];
-  const handler = (job: Job) => (bodies.push(String(job.body)) === 1 ? first : second).opened;
-  await using _runner = await db.work([slow, other], handler, { ...quiet, tries: 1, ttlMs: 600_000 });
-  await until(() => bodies.length === 1);
-  await Promise.all([slow.publish("late"), other.publish("second")]);
   using trips = new RoundTrips();
-  trips.intercept = ({ path }, request) =>
-    path.endsWith("Fetch") && request.includes(slow.name.stream) && answer.opened;
-  first.open();
-  await until(() => bodies.length === 2);
-  answer.open();
-  await using idle = await slow.consume("workers");
+  trips.intercept = ({ path }) => path.endsWith("Transact") && answer.opened;
+  await using _runner = await stream.work((job) => bodies.push(String(job.body)), { tries: 1, ttlMs: 600_000 });
+  await until(() => trips.attempts.filter((it) => it.path.endsWith("Transact")).length > 1);
+  await using idle = await stream.consume("workers");
   const job = await next(idle);
-  assert.deepEqual([String(job.body), job.failures, bodies], ["late", 0, ["first", "second"]]);
-  second.open();
-});
-
-test("a job that can't be given back runs once, also for longer than the TTL", async (t) => {
-  const [slow, other] = [await newQueue(), await newQueue("first")];
-  const [first, second, answer] = [gate(), gate(), gate()];
-  const bodies: string[] = [];
-  const handler = (job: Job) => (bodies.push(String(job.body)) === 1 ? first : second).opened;
-  await using _runner = await db.work([slow, other], handler, { ...quiet, tries: 1, ttlMs: 4000 });
-  await until(() => bodies.length === 1);
-  await Promise.all([slow.publish("late"), other.publish("second")]);
-  const prototype = await db.transaction((tx) => Object.getPrototypeOf(tx) as Transaction);
-  const refused = t.mock.method(prototype, "postpone", function (this: Transaction, job: Delivery) {
-    this.ack(job);
-    throw new Error("the cluster's format is too old");
-  });
-  using trips = new RoundTrips();
-  trips.intercept = ({ path }, request) =>
-    path.endsWith("Fetch") && request.includes(slow.name.stream) && answer.opened;
-  first.open();
-  await until(() => bodies.length === 2);
+  assert.deepEqual([String(job.body), job.failures, bodies], ["second", 0, ["first"]]);
   answer.open();
-  await until(() => refused.mock.callCount() === 1);
-  const clock = newName();
-  await db.keyspace().put(clock, "", { ttlMs: 5000 });
-  await until(async () => !(await db.keyspace().get(clock)));
-  second.open();
-  await until(() => isEmpty(slow));
-  assert.deepEqual([bodies, (await slow.countJobs("workers")).dead], [["first", "second", "late"], 0n]);
 });
 
-test("a runner without tries keeps the limit of its consumer", async () => {
-  const stream = await newQueue();
-  await (await stream.work(() => undefined, { tries: 1 })).stop();
-  await stream.publish("");
-  let runs = 0;
-  await using _runner = await stream.work(() => Promise.reject(new Error(`run ${++runs}`)), quiet);
-  assert.deepEqual(await lastErrors(stream, 1), ["Error: run 1"]);
+test("NeverRetry and RetryLater survive a worker thread, and a message from it", async () => {
+  const stream = await newQueue(..."012345");
+  const source = `const { NeverRetry, RetryLater } = require("atoll-client");
+    const { workerData, parentPort } = require("node:worker_threads");
+    const error = [new NeverRetry("no picture"), new RetryLater(3.6e6), new RetryLater(new Date(Date.now() + 3.6e6))][workerData % 3];
+    if (workerData < 3) throw error;
+    parentPort.postMessage(error);`;
+  const handler = async (job: Job) => {
+    const [error] = await once(new Worker(source, { eval: true, workerData: Number(job.body) }), "message");
+    throw error;
+  };
+  await using _runner = await stream.work(handler, { concurrency: 6, backoff: { firstMs: 600_000 }, ...quiet });
+  assert.deepEqual(await lastErrors(stream, 2), ["NeverRetry: no picture", "NeverRetry: no picture"]);
+  await until(async () => (await stream.countJobs("workers")).delayed === 4n);
+});
+
+test("a runner that breaks gives its jobs back, and its wait rejects", async () => {
+  const stream = await newQueue("17");
+  const jobs: Job[] = [];
+  const runner = await stream.work((job) => (jobs.push(job), aborted(job)), { tries: 1, ...quiet });
+  await until(() => jobs.length > 0);
+  using trips = new RoundTrips();
+  trips.intercept = ({ path }) => path.endsWith("Fetch") && Promise.reject(new TypeError("a defect"));
+  await assert.rejects(runner.wait(), { message: "a defect" });
+  assert.deepEqual([(await stream.countJobs("workers")).waiting, await failuresOf(stream)], [1n, 0n]);
+});
+
+test("a deleted queue is reported, and the runner goes on with the others", async () => {
+  const [deleted, other] = [await newQueue("old"), await newQueue()];
+  const errors: string[] = [];
+  const jobs: Job[] = [];
+  const onError = (error: unknown, job?: Job) => errors.push(`${job?.body} ${(error as AtollError).code}`);
+  await using _runner = await db.work([deleted, other], (job) => jobs.push(job) === 1 && aborted(job), { onError });
+  await until(() => jobs.length > 0);
+  await run(ATOLL, ["stream", "delete", String(deleted.name.stream), "--yes", "--endpoints", node]);
+  await until(() => errors.includes("old precondition_failed") && errors.includes("undefined not_found"));
+  await other.publish("new");
+  await until(() => isEmpty(other));
 });
 
 test("a signal ends the start of a runner during an outage", async () => {
@@ -383,7 +356,7 @@ test("a process exits after TERM has stopped its runner", async () => {
     const runner = await db.keyspace().stream("${stream.name.stream}").work(async () => {
       await new Promise((resolve) => process.once("SIGTERM", resolve).kill(process.pid));
     });
-    process.once("SIGTERM", () => runner.stop());
+    process.on("SIGTERM", () => runner.stop());
     await runner.wait();`;
   await run(process.execPath, ["--input-type=module", "--eval", program]);
   assert.ok(await isEmpty(stream));
@@ -425,6 +398,8 @@ test("a runner with a missing stream or a wrong argument does not start", async 
     stream.work(handler, { concurrency: 0 }),
     stream.work(handler, { prefetch: 2 } as object),
     stream.work(undefined as never),
+    stream.work(async function* () {}),
+    stream.work(handler, { backoff: { first: 1 } as object }),
   ];
   await Promise.all(wrong.map((it) => assert.rejects(it, { code: "invalid_argument" })));
 });
