@@ -176,6 +176,10 @@ export class Transaction {
       ? { publishAt: { stream: name, message, ...due } }
       : { publish: { stream: name, messages: [message] } };
     const step = naming ? { publishNamed: { stream: name, job: { ...naming, message, ...due } } } : unnamed;
+    // An earlier job's result would pass for this one's. A job with an id may be a repeat of that very job.
+    if (naming && options.keepMs && !message.id?.length) {
+      this.delete(stream.name.keyspace, Buffer.concat([name, bytes(".outcome/"), naming.name, bytes("/result")]));
+    }
     const result = this.#addStep(stream, step);
     this.#needsJobIds = true;
     return {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_api::is_dead_letters;
 use atoll_api::refusal::Refusal;
 use atoll_client::{
     Bytes, Code, Consumer, DUE_HEADER, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX, Retention,
@@ -193,6 +194,11 @@ impl ConsumeArgs {
                 Some(done) = tasks.join_next() => task_result(done)?,
                 (permit, next) = next, if left > 0 => {
                     let Some(delivery) = next.transpose()? else { break };
+                    if needs_runner(&delivery) {
+                        let text = format!("{} has an outcome or belongs to a join, which only the runner of a library can end", delivery.shown());
+                        delivery.postpone(Duration::ZERO).await?;
+                        return Err(Problem::usage(text));
+                    }
                     left -= 1;
                     let permit = permit.ok().filter(|_| delivery.partition().is_some());
                     let runner = Arc::clone(runner);
@@ -220,6 +226,13 @@ impl ConsumeArgs {
         print(&mut printer, (delivery.message(), delivery.partition()), encoding, format)?;
         printer.flush()
     }
+}
+
+/// Whether somebody waits for the job, who would never learn of a plain ack.
+fn needs_runner(delivery: &Delivery) -> bool {
+    let message = delivery.message();
+    (message.outcome().is_some() || message.join_member().is_some())
+        && !is_dead_letters(&delivery.id().stream)
 }
 
 fn is_lock_lost(failure: &atoll_client::Failure) -> bool {

@@ -3,10 +3,12 @@
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::job_headers::outcome_prefix;
 use atoll_api::queue_op::{FindJob, FoundJob, NamedPublish, QueueOp, QueueReply};
 use atoll_api::queued_job::{JobOutcome, QueuedJobId};
 use atoll_api::refusal::keyspace_over_quota;
 use atoll_api::stream_op::NAME_BYTES_MAX;
+use atoll_api::{Command, Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use atoll_api::{
     NewMessage, Op, Reply, Retention, StreamOp, StreamReply, StreamStep, TxnStep, is_dead_letters,
 };
@@ -18,7 +20,7 @@ use tokio::time::Instant;
 
 use super::jobs::{PublishedJob, check_no_delay, timestamp};
 use super::{Stream, publisher};
-use crate::rpc::call::unexpected;
+use crate::rpc::call::{Where, unexpected};
 use crate::rpc::group::{Offer, Request, Sent};
 use crate::rpc::key_order::{Access, Turn};
 
@@ -69,6 +71,13 @@ impl NamedJob {
         self
     }
 
+    /// The key with the result of an earlier job, which a transaction deletes with this publish. A job
+    /// with an id may be a repeat of the very job that has stored it.
+    pub(crate) fn outdated_result(&self, stream: &[u8]) -> Option<Bytes> {
+        let NamedPublish { name, message, .. } = &*self.0;
+        (keeps_outcome(message) && message.id.is_none()).then(|| result_key(stream, name))
+    }
+
     pub(crate) fn into_step(self, stream: Bytes) -> StreamStep {
         StreamStep::PublishNamed { stream, job: self.0 }
     }
@@ -107,6 +116,7 @@ impl Stream {
     pub async fn publish_named_op(&self, job: NamedPublish) -> Result<PublishedJob, Failure> {
         self.check_message(&job.message)?;
         job.due.map_or(Ok(()), |_| check_no_delay(&job.message))?;
+        let (name, has_outcome) = (job.name.clone(), keeps_outcome(&job.message));
         let mut partition = None;
         let offer = |deadline| {
             let offered = self.offer_named(&job, deadline)?;
@@ -128,8 +138,32 @@ impl Stream {
         };
         // The next call with the name need not wait for the id.
         drop(turn);
-        stream.until(deadline).identify(vec![&mut published.id]).await;
+        let stream = stream.until(deadline);
+        if has_outcome && !published.duplicate {
+            // The job is published, so this must not fail the call.
+            if let Err(failure) = Box::pin(stream.forget_earlier_result(&name, published.id)).await
+            {
+                tracing::warn!(%failure, "the outcome of an earlier job of this name stays");
+            }
+        }
+        stream.identify(vec![&mut published.id]).await;
         Ok(published)
+    }
+
+    /// Deletes the result of an earlier job. If the new job is removed without an outcome, that result
+    /// would pass for its own.
+    async fn forget_earlier_result(&self, name: &[u8], job: QueuedJobId) -> Result<(), Failure> {
+        let key = result_key(&self.name, name);
+        let Some(stored) = self.keyspace.get(key.clone()).await? else { return Ok(()) };
+        if offset_in_result(&stored.value).is_some_and(|offset| offset >= job.offset) {
+            return Ok(());
+        }
+        let (end, target) = (KeyEnd::Single, CompareTarget::Mod(stored.mod_revision));
+        let compares = vec![Compare { key: key.clone(), end, target, relation: Relation::Equal }];
+        let then = vec![TxnStep::delete(key.clone(), KeyEnd::Single)];
+        let command = Command::anonymous(Op::Txn(TxnOp { compares, then, otherwise: Vec::new() }));
+        let dest = Where::Key { keyspace: self.keyspace.target(), key: &key };
+        self.keyspace.inner().execute(dest, command, self.keyspace.deadline()).await.map(drop)
     }
 
     /// Cancels the waiting jobs of a name. The outcome is [`JobOutcome::Done`] if there was one. That
@@ -255,6 +289,20 @@ impl Stream {
         let (stream, op) = (part.name.clone(), QueueOp::CancelNamed(name.clone()));
         Ok((part, partition, StreamOp::Queue { stream, op }))
     }
+}
+
+fn keeps_outcome(message: &NewMessage) -> bool {
+    message.headers.iter().any(|(name, _)| name == "atoll-keep")
+}
+
+fn result_key(stream: &[u8], name: &[u8]) -> Bytes {
+    [&outcome_prefix(stream, name), &b"result"[..]].concat().into()
+}
+
+/// A stored result begins with the time and the offset of its job: see `docs/formats/job-outcomes.md`.
+fn offset_in_result(value: &[u8]) -> Option<u64> {
+    let order = value.split(|it| *it == b' ').next()?;
+    str::from_utf8(order).ok()?.split_once('.')?.1.parse().ok()
 }
 
 fn cancelled(reply: Reply, partition: Option<u32>) -> Result<JobOutcome, Failure> {

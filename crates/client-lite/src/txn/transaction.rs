@@ -393,7 +393,11 @@ impl Transaction {
         stream: impl Into<Bytes>,
         job: NamedJob,
     ) -> Publication {
-        self.add_publish(keyspace, job.into_step(stream.into()))
+        let stream = stream.into();
+        if let Some(key) = job.outdated_result(&stream) {
+            self.delete(keyspace, key);
+        }
+        self.add_publish(keyspace, job.into_step(stream))
     }
 
     /// As [`Transaction::cancel_job`], for the waiting jobs of a name.

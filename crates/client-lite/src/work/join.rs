@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use atoll_api::NewMessage;
 use atoll_api::increment::Increment;
 use atoll_api::job_headers::{JOIN_DEAD_HEADER, JOIN_JOBS_HEADER, JoinMember, join_prefix};
 use atoll_api::queue_op::NamedPublish;
+use atoll_api::{KeyValue, NewMessage};
 use atoll_base::{Code, Failure, Feature};
 use atoll_client_connection::ids::random;
 use atoll_transport::call::{decode_named_job, encode_new_message};
@@ -100,22 +100,27 @@ impl Stream {
         }
     }
 
-    /// The keys of the joins that have yet to publish a job of this name.
-    pub(super) async fn pending_joins(&self, name: &[u8]) -> Result<Vec<Bytes>, Failure> {
+    /// The keys of the joins that have yet to publish a job of this name, with their numbers of jobs.
+    async fn pending_joins(&self, name: &[u8]) -> Result<Vec<KeyValue>, Failure> {
         let prefix = self.outcome_key(name, "join/");
-        let found = self
-            .keyspace()
-            .scan(Keys::prefix(prefix.clone()))
-            .keys_only()
-            .limit(100)
-            .collect()
-            .await?;
+        let mut found =
+            self.keyspace().scan(Keys::prefix(prefix.clone())).limit(100).collect().await?;
         // Longer names may have this prefix too.
-        Ok(found
-            .into_iter()
-            .map(|it| it.key)
-            .filter(|it| it.len() == prefix.len() + RUN_DIGITS)
-            .collect())
+        found.retain(|it| it.key.len() == prefix.len() + RUN_DIGITS);
+        Ok(found)
+    }
+
+    /// If a join has yet to publish a job of this name: how many of its jobs have ended, and of how many.
+    pub(super) async fn join_progress(&self, name: &[u8]) -> Result<Option<(u64, u64)>, Failure> {
+        let Some(pending) = self.pending_joins(name).await?.pop() else { return Ok(None) };
+        let run = String::from_utf8_lossy(&pending.key[pending.key.len() - RUN_DIGITS..]);
+        let run = u128::from_str_radix(&run, 16).unwrap_or_default();
+        // Without that key, the last job has just been published.
+        let Some(left) = self.keyspace().get(run_key(self, run, "left")).await? else {
+            return Ok(None);
+        };
+        let [jobs, left] = [pending.value, left.value].map(|it| count_of(&it));
+        Ok(Some((jobs.saturating_sub(left), jobs)))
     }
 
     /// Counts the end of a job of this stream, and publishes the join's last job after the last end.
@@ -146,7 +151,7 @@ impl Stream {
             return Ok(true);
         }
         let dead = transaction.get(keyspace, key("dead")).await?.unwrap_or_default();
-        let dead = String::from_utf8_lossy(&dead).parse().unwrap_or(0) + u64::from(has_died);
+        let dead = count_of(&dead) + u64::from(has_died);
         let stored = transaction.get(keyspace, key("last")).await?.unwrap_or_default();
         let last = decode_named_job(pb::NamedJob::decode(stored).ok())?;
         for key in [
@@ -205,7 +210,8 @@ impl Join<'_> {
         let (run, total, published) = known.unwrap_or_else(|| (new_run(), self.total, 0));
         if total != self.total || published < first {
             return Err(invalid(format!(
-                "its id has {total} jobs, of which {published} are published"
+                "within the last day, a join with this id had {total} jobs, of which {published} \
+                 are published: give a new join a new id"
             )));
         }
         let end = first + jobs.len() as u64;
@@ -216,8 +222,10 @@ impl Join<'_> {
             self.last_stream.check_named_job(&self.last).await?;
             // From now on the name stands for this join, and no longer for what it has meant before.
             let earlier = self.last_stream.pending_joins(&self.last.name).await?;
-            for key in
-                earlier.into_iter().chain([self.last_stream.outcome_key(&self.last.name, "result")])
+            for key in earlier
+                .into_iter()
+                .map(|it| it.key)
+                .chain([self.last_stream.outcome_key(&self.last.name, "result")])
             {
                 transaction.delete(keyspace, key);
             }
@@ -243,7 +251,11 @@ impl Join<'_> {
         if self.total == 0 {
             return publish_last(transaction, self.last_stream, last, 0);
         }
-        transaction.put(keyspace, pending_key(self.last_stream, &last.name, run), "");
+        transaction.put(
+            keyspace,
+            pending_key(self.last_stream, &last.name, run),
+            self.total.to_string(),
+        );
         transaction.put(keyspace, run_key(self.last_stream, run, "left"), self.total.to_string());
         let last = pb::NamedJob {
             name: last.name,
@@ -277,6 +289,10 @@ fn parse_progress(value: &[u8]) -> Option<(u128, u64, u64)> {
     let mut words = str::from_utf8(value).ok()?.split(' ');
     let run = u128::from_str_radix(words.next()?, 16).ok()?;
     Some((run, words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+}
+
+fn count_of(value: &[u8]) -> u64 {
+    String::from_utf8_lossy(value).parse().unwrap_or(0)
 }
 
 fn invalid(reason: String) -> Failure {

@@ -14,8 +14,8 @@ use crate::rpc::keys::Keys;
 use crate::stream::{Stream, is_transient};
 use crate::txn::transaction::Transaction;
 
-/// A job that is cancelled or changes its state in the stream changes no key, so no watch shows it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// The watch on a name's keys shows neither the progress of its join nor its states in the stream.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait before a lookup is repeated in an outage.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// The length of the text by which the jobs of one name are ordered.
@@ -41,7 +41,8 @@ pub enum JobState {
 pub struct JobStatus {
     /// How far it has come.
     pub state: JobState,
-    /// What its handler has reported last, until the job has ended.
+    /// What its handler has reported last, until the job has ended. While it waits for its join, this is
+    /// JSON such as `{"ended":7,"jobs":20}`.
     pub progress: Option<Bytes>,
     /// What its handler has set, if it is done.
     pub result: Bytes,
@@ -211,8 +212,11 @@ impl Stream {
     /// Looks where the job can be, in the order in which it gets there.
     async fn look_up(&self, name: &Bytes) -> Result<Option<JobStatus>, Failure> {
         self.require_feature(Feature::JobOutcomes).await?;
-        if !self.pending_joins(name).await?.is_empty() {
-            return Ok(Some(JobStatus::new("", JobState::Queued(QueuedJobState::Waiting))));
+        if let Some((ended, jobs)) = self.join_progress(name).await? {
+            let waiting =
+                JobStatus::new(&ended.to_string(), JobState::Queued(QueuedJobState::Waiting));
+            let progress = Some(format!(r#"{{"ended":{ended},"jobs":{jobs}}}"#).into());
+            return Ok(Some(JobStatus { progress, ..waiting }));
         }
         if let Some(job) = self.find_named_job(name).await?.job {
             return self.status_of_queued(job).await.map(Some);

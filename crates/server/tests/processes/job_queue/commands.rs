@@ -136,3 +136,15 @@ async fn commands_page_pause_and_run_schedules() {
         expect(&cluster, &format!("stream {line}"), code, text).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_leaves_a_job_that_somebody_waits_for_to_runners() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = queue(&cluster.client(LONG).await.keyspace("default"), "q", 0).await;
+    let job = atoll_client::NamedJob::new("n", NewMessage::default()).keep(LONG);
+    stream.publish_named_job(job).await.unwrap();
+    expect(&cluster, "stream consume q --as c --tries 1 -n 1 -- true", 2, "runner of a library")
+        .await;
+    let status = stream.job_status("n").await.unwrap().unwrap();
+    assert!(!status.state.has_ended() && status.error.is_none(), "{status:?}");
+}

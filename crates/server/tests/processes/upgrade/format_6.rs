@@ -98,7 +98,7 @@ pub(super) async fn check_last_try(cluster: &Cluster) {
     // Its backoff is long over, but the shard may not have noted that yet.
     let listed = jobs("retrying") + &jobs("waiting");
     assert!(listed.contains(MAIL_ERROR), "{listed}");
-    let consume = "stream consume -k team mail --as sender --drain --limit 1 -- false";
+    let consume = "stream consume -k team mail --as sender --drain --tries 2 --limit 1 -- false";
     cluster.run(&Vec::from_iter(consume.split(' '))).await;
     eventually("the dead letter", LONG, async || match jobs("dead") {
         dead if dead.contains(r#""body":"second""#) => Ok(()),
