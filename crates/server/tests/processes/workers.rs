@@ -108,7 +108,7 @@ async fn message_that_kills_a_concurrent_program_takes_no_others_along() {
     .await;
     // The second one gets one at a time, and crashes before it can report the fatal one.
     run_and_crash(&cluster, async |stream| {
-        let mut worker = stream.consumer("c").ttl(TTL).start().await.unwrap();
+        let mut worker = stream.consumer("c").tries(2).ttl(TTL).start().await.unwrap();
         loop {
             let delivery = next(&mut worker).await;
             assert_eq!(delivery.failures(), 1);
