@@ -4,9 +4,12 @@
 //! permissions, quotas, budgets, record and deadline are those of a call that comes alone, and this
 //! module decides none of them.
 //!
-//! Calls run on while the client reads no replies. A stream then has at most `CALLS_MAX` replies
-//! and one request that waits. That request and small replies count against no budget, so a
-//! connection has only `CONNECTION_STREAMS_MAX` streams.
+//! A watch ends with its second response. So it needs no flow control of its own, and a watch that
+//! nobody reads can't hold up the other calls.
+//!
+//! Calls run on while the client reads no replies. A stream then has the replies of at most
+//! `CALLS_MAX` calls, and one request that waits. That request and small replies count against no
+//! budget, so a connection has only `CONNECTION_STREAMS_MAX` streams.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +32,11 @@ use tokio::time::Instant;
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, Uri};
 use tonic::{Request, Status, Streaming};
 
-use super::deadline::{GRPC_TIMEOUT, stopped};
+use super::deadline::{GRPC_TIMEOUT, stopped, within};
 use super::frames::{PREFIX, ReadAhead, with_prefix};
 use super::keyspace_name::{KeyspaceName, START_BYTES};
 use super::method::{Length, Method, Rule, describe, is_own_api};
-use super::response::RpcResult;
+use super::response::{OutgoingBody, RpcResult};
 use super::service::Service;
 use super::streaming::{self, Answers, Responder};
 
@@ -219,26 +222,31 @@ impl Caller {
         let reservation = self.reserve_followers(&chain);
         if reservation.is_err() {
             for Pending { id, permit, .. } in chain.split_off(1) {
-                let outcome = Some(Outcome::Skipped(true));
-                self.queue((Some(pb::UnaryReply { id, outcome }), permit));
+                self.queue((Some(last_reply(id, Outcome::Skipped(true))), permit));
             }
         }
         let mut is_skipped = false;
         for (place, call) in chain.into_iter().enumerate() {
-            let Pending { id, method, message, deadline, cancelled, permit } = call;
+            let Pending { id, method, message, deadline, cancelled, mut permit } = call;
             // Its caller has given up, so it must not begin now.
             is_skipped |= place > 0 && deadline.is_some_and(|it| it <= Instant::now());
             let outcome = if is_skipped {
                 Outcome::Skipped(true)
             } else {
+                let reply_early = |response| {
+                    let outcome = Some(Outcome::Response(response));
+                    // The last reply comes later in the queue, and its permit covers both.
+                    let no_permit = permit.split(0).expect("nothing is split off");
+                    self.queue((Some(pb::UnaryReply { id, outcome, has_more: true }), no_permit));
+                };
                 // Boxed, so that the set of chains allocates and moves little for each.
-                let call = Box::pin(self.call(method, message, deadline));
+                let call = Box::pin(self.call(method, message, deadline, reply_early));
                 let result = Abortable::new(call, cancelled).await;
                 let result = result.unwrap_or_else(|_| Err(Status::cancelled("call cancelled")));
                 is_skipped = result.as_ref().is_err_and(may_be_repeated);
                 result.map_or_else(|it| Outcome::Failure(failure_of(&it)), Outcome::Response)
             };
-            self.queue((Some(pb::UnaryReply { id, outcome: Some(outcome) }), permit));
+            self.queue((Some(last_reply(id, outcome)), permit));
         }
         ids
     }
@@ -262,13 +270,16 @@ impl Caller {
             .map(Some)
     }
 
+    /// Returns the last response of a call. `reply_early` gets the first response of a watch.
     async fn call(
         &self,
         method: String,
         message: Bytes,
         deadline: Option<Instant>,
+        reply_early: impl FnOnce(Bytes),
     ) -> Result<Bytes, Status> {
-        let (permits, _open_call) = self.permits_for(&method)?;
+        let described = served_method(&method)?;
+        let (permits, _open_call) = self.permits_for(described)?;
         let _permit = permits.try_acquire().map_err(|_| {
             let limit = CONNECTION_CALLS_MAX;
             let text = format!("call refused: too many run on this connection, limit {limit}");
@@ -288,32 +299,53 @@ impl Caller {
         if let Some(status) = Status::from_header_map(&head.headers) {
             return Err(status);
         }
-        let response = ReadAhead::new(body).next_message(usize::MAX).await?;
-        response.map(|(_, it)| it).ok_or_else(|| Status::internal("the call has no response"))
+        let mut body = ReadAhead::new(body);
+        let first = next_response(&mut body).await?;
+        if described.length != Length::Watches {
+            return Ok(first);
+        }
+        reply_early(first);
+        // The general path enforces a timeout only until the headers of the response.
+        let left = deadline.map(|it| it.saturating_duration_since(Instant::now()));
+        within(left, std::pin::pin!(next_response(&mut body))).await
     }
 
-    /// Refuses a method that streams, or whose work would delay the other calls of the stream.
-    fn permits_for(&self, path: &str) -> Result<(&Semaphore, Option<Held>), Status> {
+    fn permits_for(&self, method: Method) -> Result<(&Semaphore, Option<Held>), Status> {
         let permits = &self.service.call_permits;
-        match describe(path).filter(|_| is_own_api(path)) {
-            Some(Method { rule: Rule::Unary(_), length: Length::Short, .. }) => {
-                Ok((&permits.short, None))
-            }
-            Some(method @ Method { rule: Rule::Unary(_), length: Length::Waits, .. }) => {
-                let held = self.service.count_open_call(method, &self.headers);
-                Ok((&permits.waiting, Some(held.map_err(|failure| to_status(&failure))?)))
-            }
-            _ => {
-                let text = format!("call refused: {path:.100} is no method that Calls.Open serves");
-                Err(refusal(Code::Unsupported, text))
-            }
+        if !method.depends_on_others() {
+            return Ok((&permits.short, None));
         }
+        let held = self.service.count_open_call(method, &self.headers);
+        Ok((&permits.waiting, Some(held.map_err(|failure| to_status(&failure))?)))
     }
 
     fn queue(&self, reply: Queued) {
         // Fails only when the stream ends.
         let _ = self.replies.send(reply);
     }
+}
+
+/// Refuses a stream other than a watch, and a method whose work would delay the other calls.
+fn served_method(path: &str) -> Result<Method, Status> {
+    let is_served = |method: &Method| {
+        matches!(
+            (method.rule, method.length),
+            (Rule::Unary(_), Length::Short | Length::Waits) | (Rule::Stream(_), Length::Watches)
+        )
+    };
+    describe(path).filter(|it| is_own_api(path) && is_served(it)).ok_or_else(|| {
+        let text = format!("call refused: {path:.100} is no method that Calls.Open serves");
+        refusal(Code::Unsupported, text)
+    })
+}
+
+async fn next_response(body: &mut ReadAhead<OutgoingBody>) -> Result<Bytes, Status> {
+    let response = body.next_message(usize::MAX).await?;
+    response.map(|(_, it)| it).ok_or_else(|| Status::internal("the call has no response"))
+}
+
+fn last_reply(id: u64, outcome: Outcome) -> pb::UnaryReply {
+    pb::UnaryReply { id, outcome: Some(outcome), has_more: false }
 }
 
 /// Groups the calls of a request by their field `after`, and registers their handles for cancels.
