@@ -28,6 +28,7 @@ use bytes::Bytes;
 use pb::subjects_request::Frame;
 use pb::subjects_response::Frame as Answer;
 use pb::{subjects_request as request, subjects_response as response};
+use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio_stream::Stream;
@@ -41,6 +42,13 @@ const SUBSCRIPTIONS_MAX: usize = 100_000;
 const STREAM: u64 = 0;
 /// Bytes counted per frame, in addition to its message.
 const FRAME_BYTES: usize = 64;
+/// The metadata of a client for which a message of the stream costs much more than a frame.
+const BATCHES: &str = "atoll-batches";
+/// The frames of a batch are executed without a pause for other tasks, so its size has a limit.
+const REQUEST_BATCH_BYTES_MAX: usize = 256 << 10;
+/// A batch of responses ends with the frame that brings it to this size. It has left the backlog,
+/// and so counts against no limit.
+const RESPONSE_BATCH_BYTES: usize = 16 << 10;
 
 impl subjects_server::Subjects for Services {
     type OpenStream = Responses;
@@ -67,8 +75,9 @@ impl subjects_server::Subjects for Services {
             heartbeats: watch::Sender::new(None),
             reads_denied: request.metadata().contains_key(READS_DENIED),
         };
+        let sends_batches = request.metadata().contains_key(BATCHES);
         let reader = spawn(Scope::Isolated, reader.run(request.into_inner(), self.stop.clone()));
-        Ok(Response::new(Responses { subscriber, reader: reader.abort_handle() }))
+        Ok(Response::new(Responses { subscriber, reader: reader.abort_handle(), sends_batches }))
     }
 }
 
@@ -120,16 +129,16 @@ impl GrpcSubscriber {
         state.wake();
     }
 
-    fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<pb::SubjectsResponse, Status>>> {
+    fn poll_next(
+        &self,
+        cx: &Context<'_>,
+        take: fn(&mut State) -> Option<pb::SubjectsResponse>,
+    ) -> Poll<Option<Result<pb::SubjectsResponse, Status>>> {
         let mut state = lock(&self.state);
-        if let Some((subscription, received)) = state.backlog.pop() {
-            let frame = match received {
-                Received::Message(frame) => frame,
-                Received::Lost(count) => Answer::Lost(response::Lost { subscription, count }),
-            };
+        if let Some(response) = take(&mut state) {
             let bytes = state.backlog.bytes();
             self.all.hold(&mut state.held, bytes);
-            return Poll::Ready(Some(Ok(pb::SubjectsResponse { frame: Some(frame) })));
+            return Poll::Ready(Some(Ok(response)));
         }
         match state.end.take() {
             Some(Ok(())) => Poll::Ready(None),
@@ -146,6 +155,25 @@ impl GrpcSubscriber {
 }
 
 impl State {
+    fn take_frame(&mut self) -> Option<pb::SubjectsResponse> {
+        let (subscription, received) = self.backlog.pop()?;
+        let frame = match received {
+            Received::Message(frame) => frame,
+            Received::Lost(count) => Answer::Lost(response::Lost { subscription, count }),
+        };
+        Some(pb::SubjectsResponse { frame: Some(frame), batch: Bytes::new() })
+    }
+
+    fn take_batch(&mut self) -> Option<pb::SubjectsResponse> {
+        let mut batch = Vec::new();
+        while batch.len() < RESPONSE_BATCH_BYTES
+            && let Some(response) = self.take_frame()
+        {
+            response.encode_length_delimited(&mut batch).expect("a vector has room");
+        }
+        (!batch.is_empty()).then(|| pb::SubjectsResponse { frame: None, batch: batch.into() })
+    }
+
     fn wake(&mut self) {
         if let Some(reader) = self.reader.take() {
             reader.wake();
@@ -204,13 +232,15 @@ impl Subscriber for GrpcSubscriber {
 pub struct Responses {
     subscriber: Arc<GrpcSubscriber>,
     reader: AbortHandle,
+    sends_batches: bool,
 }
 
 impl Stream for Responses {
     type Item = Result<pb::SubjectsResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.subscriber.poll_next(cx)
+        let take = if self.sends_batches { State::take_batch } else { State::take_frame };
+        self.subscriber.poll_next(cx, take)
     }
 }
 
@@ -266,9 +296,16 @@ impl Reader {
         &mut self,
         requests: &mut Streaming<pb::SubjectsRequest>,
     ) -> Result<(), Status> {
+        // The rest of a batch, whose frames are executed as if each had come alone.
+        let mut batch = Bytes::new();
         loop {
             if self.protected.has_changed().unwrap_or(false) {
                 self.recheck().map_err(|failure| to_status(&failure))?;
+            }
+            if !batch.is_empty() {
+                let request = pb::SubjectsRequest::decode_length_delimited(&mut batch);
+                self.execute(request.ok().and_then(|it| it.frame)).await?;
+                continue;
             }
             let next = poll_fn(|cx| Poll::Ready(Pin::new(&mut *requests).poll_next(cx))).await;
             let next = match next {
@@ -286,13 +323,21 @@ impl Reader {
                 }
             };
             let Some(request) = next else { return Ok(()) };
-            let invalid = || Failure::new(Code::InvalidArgument, "the frame is empty");
-            let frame = request.frame.ok_or_else(|| to_status(&invalid()))?;
-            self.take(frame).await.map_err(|failure| to_status(&failure))?;
-            if self.connection.must_wait() {
-                self.connection.end_batch().await;
+            match request.frame {
+                Some(Frame::Batch(all)) if all.len() <= REQUEST_BATCH_BYTES_MAX => batch = all,
+                frame => self.execute(frame).await?,
             }
         }
+    }
+
+    async fn execute(&mut self, frame: Option<Frame>) -> Result<(), Status> {
+        let invalid = || Failure::new(Code::InvalidArgument, "the frame is empty or malformed");
+        let frame = frame.ok_or_else(|| to_status(&invalid()))?;
+        self.take(frame).await.map_err(|failure| to_status(&failure))?;
+        if self.connection.must_wait() {
+            self.connection.end_batch().await;
+        }
+        Ok(())
     }
 
     async fn take(&mut self, frame: Frame) -> Result<(), Failure> {
@@ -315,6 +360,11 @@ impl Reader {
                 self.connection.end_batch().await;
                 self.connection.confirm_subscriptions().await;
                 self.subscriber.answer(Answer::Flushed(response::Flushed { flush }))
+            }
+            Frame::Batch(_) => {
+                let limit = REQUEST_BATCH_BYTES_MAX;
+                let text = format!("batch refused: it is inside another, or above {limit} bytes");
+                Err(Failure::new(Code::InvalidArgument, text))
             }
         }
     }
