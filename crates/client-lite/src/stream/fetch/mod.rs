@@ -11,7 +11,7 @@
 //!
 //! - FETCH-1 A job is taken only if no job that comes first by order or weight waits for the worker.
 //! - FETCH-2 A call ends without a job only if none waits in any part that responds.
-//! - FETCH-3 A part that does not respond holds up the others for at most [`PATIENCE`] at a time.
+//! - FETCH-3 A part that does not respond holds up the others for at most `PATIENCE` at a time.
 
 mod call;
 mod late_reports;
