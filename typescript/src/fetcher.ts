@@ -9,7 +9,7 @@
 import { bytes, type Data, integer, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import { Delivery, type DeliveryOwner } from "./delivery.js";
-import { AtollError } from "./errors.js";
+import { AtollError, withOutcome } from "./errors.js";
 import type { RunningDelivery, StreamFetchResponse, StreamJoin, StreamQueue } from "./generated/atoll/v1/streams.js";
 import { type Fields, Streams } from "./methods.js";
 import type { Stream } from "./stream.js";
@@ -122,7 +122,13 @@ export class Fetcher implements DeliveryOwner {
       queues: this.#queues,
       running,
     };
-    const fetching = this.connection.poll(Streams.fetch, request, options).then((it) => this.#onResponse(it));
+    const fetching = this.connection.poll(Streams.fetch, request, options).then(
+      (response) => this.#onResponse(response),
+      (error: unknown) => {
+        // The messages of a lost response come again, so an earlier attempt leaves no doubt.
+        throw withOutcome(error, "no");
+      },
+    );
     this.#fetching = fetching;
     return fetching;
   }
