@@ -237,6 +237,7 @@ class Handling:
 @final
 class Attempts:
     def next(self, has_succeeded: bool, is_late: bool) -> Call[Transaction | None]: ...
+    def close(self) -> None: ...
 
 @final
 class Cancellation:

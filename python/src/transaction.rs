@@ -83,6 +83,15 @@ impl Attempts {
             }
         })
     }
+
+    /// Gives up the current attempt, so that others need not wait for its turn on a key to run out.
+    fn close(&self) {
+        if let Ok(state) = self.0.get()
+            && let Ok(mut state) = state.try_lock()
+        {
+            state.retries = Box::pin(std::future::pending());
+        }
+    }
 }
 
 #[pymethods]

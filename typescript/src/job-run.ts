@@ -15,6 +15,7 @@ import { typeOf } from "./options.js";
 import { Outcome } from "./outcome.js";
 import type { Stream } from "./stream.js";
 import { runTransaction, type Transaction } from "./transaction.js";
+import { QueuedTime } from "./turn.js";
 import { ignore, sleep, startTimer } from "./waiting.js";
 
 const CRASHED = "the worker ended or lost its session while it had the job";
@@ -22,6 +23,8 @@ const CRASHED = "the worker ended or lost its session while it had the job";
 const OUTAGE_DELAY_MS = 1000;
 /** After so many failures beyond its tries, a job dies without `onDead`, which may be what kills its workers. */
 const HOOK_CRASHES_MAX = 2;
+/** The least time between two checks of a hold, whose rest does not shrink while the job waits for a turn. */
+const HOLD_CHECK_MS_MIN = 10;
 const OUTAGES = ["unreachable", "no_leader", "not_leader", "stale_epoch", "shutting_down"];
 /** After these too, the runner's own commit may succeed later. */
 const DOUBTS = ["deadline_exceeded", "indeterminate", "session_expired"];
@@ -61,7 +64,8 @@ export class JobRun<Body> {
   readonly #calls = new Set<Promise<unknown>>();
   /** Gives up the present call of the program. Between the calls, a commit finds out by itself that the job is lost. */
   #interrupt: ((reason: Error) => void) | undefined;
-  /** When the hold of the handler or of `onDead` passes. */
+  readonly #queued = new QueuedTime();
+  /** When the hold of the handler or of `onDead` passes, by `#workTime`. */
   #deadline = Infinity;
   /** What the last call of the program has thrown, or why it was given up. Other errors are those of a commit. */
   #thrown: unknown;
@@ -220,7 +224,7 @@ export class JobRun<Body> {
   /** Only the hold limits the number of conflicts. */
   #commit(body: (tx: Transaction) => Promise<void>): Promise<void> {
     const { connection, signal } = this.#owner;
-    return runTransaction(connection, body, { signal }, Infinity);
+    return runTransaction(connection, body, { signal }, Infinity, this.#queued);
   }
 
   /** Repeats a transaction without code of the program through an outage, so that the handler need not run again. */
@@ -260,7 +264,12 @@ export class JobRun<Body> {
   }
 
   #beginHold(): void {
-    this.#deadline = performance.now() + (this.#holdMs() || Infinity);
+    this.#deadline = this.#workTime() + (this.#holdMs() || Infinity);
+  }
+
+  /** A clock that stands still while the job's transaction waits for its turn on a key. */
+  #workTime(): number {
+    return performance.now() - this.#queued.totalMs;
   }
 
   /** A node of 0.5.0 names the hold that it applies. */
@@ -291,8 +300,13 @@ export class JobRun<Body> {
       job.abort(reason);
     };
     const expire = () => interrupt(this.#lossOf(`its hold of ${this.#holdMs()} ms has passed`));
-    const leftMs = this.#deadline - performance.now();
-    const timer = startTimer(leftMs, expire);
+    const checkHold = () => {
+      const leftMs = this.#deadline - this.#workTime();
+      if (leftMs > 0) timer = startTimer(Math.max(leftMs, HOLD_CHECK_MS_MIN), checkHold);
+      else expire();
+    };
+    const leftMs = this.#deadline - this.#workTime();
+    let timer = startTimer(leftMs, checkHold);
     if (this.#stop) interrupt(this.#stop);
     else if (leftMs <= 0) expire();
     else {

@@ -34,6 +34,7 @@ import { checkOptions } from "./options.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import type { Stream } from "./stream.js";
 import type { Duration, Time } from "./time.js";
+import { Contender, type KeyAddress, QueuedTime, Turn } from "./turn.js";
 import { sleep } from "./waiting.js";
 
 const { MOD_REVISION, COUNT, VALUE } = wire.Compare_Target;
@@ -55,6 +56,8 @@ type Pair = { key: Buffer; value: Buffer };
 /** What a transaction has read and written in one keyspace. The maps use {@link textOf}. */
 class Part {
   readonly reads = new Map<string, Promise<Buffer | undefined>>();
+  /** What each of `reads` has found. */
+  readonly revisions = new Map<string, bigint>();
   /** A delete has no `value`. */
   readonly writes = new Map<string, { key: Buffer; value?: Buffer }>();
   readonly increments = new Map<string, ReturnType<typeof incrementOf>>();
@@ -82,7 +85,11 @@ export class Transaction {
   readonly deliveries = new Set<Delivery>();
   readonly #connection: Connection;
   readonly #options: CallOptions;
+  readonly #number: bigint;
+  readonly #turn: Turn;
   readonly #parts = new Map<string, Part>();
+  /** Those of the previous try. */
+  readonly #conflicted: Map<string, Part> | undefined;
   readonly #guards = new Set<wire.Guard>();
   /** The reads in progress. */
   readonly #reading = new Set<Promise<unknown>>();
@@ -93,9 +100,12 @@ export class Transaction {
   #needsJobIds = false;
 
   /** @internal */
-  constructor(connection: Connection, options: CallOptions) {
+  constructor(connection: Connection, options: CallOptions, contender: Contender, previous?: Transaction) {
     this.#connection = connection;
     this.#options = options;
+    this.#number = contender.number;
+    this.#turn = new Turn(connection, options, contender);
+    this.#conflicted = previous ? previous.#parts : undefined;
   }
 
   async get(keyspace: Keyspace | string, key: Data): Promise<Buffer | undefined> {
@@ -104,7 +114,8 @@ export class Transaction {
     const text = textOf(wanted);
     part.checkReadable((it) => it.equals(wanted));
     const written = part.writes.get(text);
-    if (!written && !part.reads.has(text)) part.reads.set(text, this.#track(this.#get(keyspace, wanted, part)));
+    if (!written && !part.reads.has(text))
+      part.reads.set(text, this.#track(this.#get(nameOf(keyspace), wanted, text, part)));
     const value = written ? written.value : await part.reads.get(text);
     // The caller may change its copy.
     return value && bytes(value);
@@ -268,6 +279,13 @@ export class Transaction {
     this.#readCount = 0;
   }
 
+  /** @internal Ends the try's turn on a key, or its wait for one. */
+  endTurn(hasCommitted: boolean): void {
+    const hasPut = ({ keyspace, key }: KeyAddress) =>
+      Boolean(this.#parts.get(keyspace)?.writes.get(textOf(key))?.value);
+    this.#turn.end(hasCommitted ? hasPut : undefined);
+  }
+
   /** @internal A read that the function has not awaited counts too, with the steps that follow from it at once. */
   async awaitReads(): Promise<void> {
     while (this.#reading.size > 0) {
@@ -277,7 +295,11 @@ export class Transaction {
   }
 
   /** @internal Commits the writes, or with "reads" only checks that the reads fit together. */
-  async end(what: "all" | "reads", priority: string): Promise<{ succeeded: boolean; priority: string }> {
+  async end(
+    what: "all" | "reads",
+    priority: string,
+    queuedMs: number,
+  ): Promise<{ succeeded: boolean; priority: string }> {
     if (this.#reading.size > 0) await this.awaitReads();
     this.#hasEnded = true;
     const parts: { keyspace: string; compare: Part["compares"]; then: Part["messages"]; guards: wire.Guard[] }[] = [];
@@ -291,7 +313,13 @@ export class Transaction {
     if (writes) parts[0]?.guards.push(...this.#guards);
     if (what === "all") this.deliveries.forEach((delivery) => delivery.onCommit(true));
     try {
-      const request = { parts, priority, jobIds: this.#needsJobIds };
+      const request = {
+        parts,
+        priority,
+        jobIds: this.#needsJobIds,
+        number: this.#number,
+        queuedMs: BigInt(Math.round(queuedMs)),
+      };
       const response = await this.#connection.command(Kv.transact, request, this.#options);
       if (response.txn?.succeeded && writes) {
         const { results } = response.txn;
@@ -335,8 +363,11 @@ export class Transaction {
     };
   }
 
-  async #get(keyspace: Keyspace | string, key: Buffer, part: Part): Promise<Buffer | undefined> {
-    const { kv } = await this.#connection.read(Kv.get, { keyspace: nameOf(keyspace), key }, this.#options);
+  async #get(keyspace: string, key: Buffer, text: string, part: Part): Promise<Buffer | undefined> {
+    const before = this.#conflicted?.get(keyspace);
+    const conflicted = before?.writes.get(text)?.value ? before.revisions.get(text) : undefined;
+    const kv = await this.#turn.get(keyspace, key, conflicted);
+    part.revisions.set(text, kv?.modRevision ?? 0n);
     part.compares.push({ key, target: MOD_REVISION, relation: EQUAL, number: kv?.modRevision });
     this.#readCount++;
     return kv?.value;
@@ -401,17 +432,19 @@ export class Transaction {
   }
 }
 
-/** @internal After `timeoutMs`, a conflict leads to no further try. */
+/** @internal After `timeoutMs`, a conflict leads to no further try. It adds its waits for turns to `queued`. */
 export async function runTransaction<T>(
   connection: Connection,
   body: (tx: Transaction) => T | Promise<T>,
   options: CallOptions,
   timeoutMs = connection.timeoutOf(options),
+  queued = new QueuedTime(),
 ): Promise<T> {
-  const deadline = performance.now() + timeoutMs;
+  const contender = new Contender(timeoutMs, queued);
+  let queuedAtFirstConflict: number | undefined;
   let priority = "";
   let reserving: Transaction | undefined;
-  let tx = new Transaction(connection, options);
+  let tx = new Transaction(connection, options, contender);
   try {
     for (let tries = 1; ; tries++) {
       let result: PromiseSettledResult<T>;
@@ -421,7 +454,9 @@ export async function runTransaction<T>(
         result = { status: "rejected", reason };
       }
       // An exception counts only if the reads that led to it fit together.
-      const outcome = await tx.end(result.status === "fulfilled" ? "all" : "reads", priority);
+      const queuedMs = queued.totalMs - (queuedAtFirstConflict ?? queued.totalMs);
+      const outcome = await tx.end(result.status === "fulfilled" ? "all" : "reads", priority, Math.max(queuedMs, 0));
+      tx.endTurn(outcome.succeeded && result.status === "fulfilled");
       if (outcome.succeeded) {
         if (result.status === "rejected") throw result.reason;
         tx.deliveries.forEach((delivery) => delivery.end());
@@ -429,15 +464,17 @@ export async function runTransaction<T>(
       }
       tx.deliveries.forEach((delivery) => delivery.onCommit(false));
       if (priority) reserving = tx;
-      if (performance.now() >= deadline) {
+      if (performance.now() >= contender.deadline) {
         const message = `transaction has conflicted with others ${tries} times in ${timeoutMs} ms`;
         throw AtollError.from({ code: "conflict", message, retry: "now" });
       }
       priority = outcome.priority;
+      queuedAtFirstConflict ??= queued.totalMs;
       await sleep(Math.random() * Math.min(2 ** tries, BACKOFF_MS_MAX), options.signal);
-      tx = new Transaction(connection, options);
+      tx = new Transaction(connection, options, contender, tx);
     }
   } catch (error) {
+    tx.endTurn(false);
     // Of several messages, it is not known which one is lost.
     const isLost = error instanceof AtollError && error.cause === "message_lost" && tx.deliveries.size === 1;
     tx.deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater(error)));

@@ -63,6 +63,8 @@ bugs! {
     JoinOnlyReads,
     /// A leader refuses a commit that meets a reservation, although an earlier copy may be applied.
     CommitRefusedUnlogged,
+    /// A leader gives the turn on a key to a transaction while another one has it.
+    TurnGivenTwice,
     /// Leases start with a quarter of their TTL, also under a new leader (known failure T29).
     LeasesCutShort,
     /// A keepalive succeeds after the lease's expiry was proposed.

@@ -88,6 +88,7 @@ impl LeaderlessOp {
             RequestBody::Check { .. } => Err("conditions"),
             RequestBody::DelayWrites { .. }
             | RequestBody::Reserve(_)
+            | RequestBody::TxnGet(_)
             | RequestBody::AwaitResolved => Err("transactions"),
             RequestBody::Lock { .. }
             | RequestBody::Locks { .. }

@@ -11,6 +11,7 @@ use atoll_api::{Command, Compare, IntentOp, KeyEnd, KeyRange, LockOp, Op, Wait};
 use atoll_base::LeaseId;
 use bytes::Bytes;
 
+use crate::key_queue::QueueStep;
 use crate::leaderless::LeaderlessRequest;
 use crate::quota::QuotaRequest;
 use crate::request::{Include, RequestBody, WRITES_DELAYED_SHORT};
@@ -111,7 +112,7 @@ pub enum PartitionRight<'a> {
 pub enum Lifetime {
     /// The shard responds as soon as it can.
     Short,
-    /// It may wait indefinitely for a lock or for messages.
+    /// It may wait for a lock, for messages, or for the turn of a transaction.
     Waits,
     /// It gets responses until it is cancelled, and counts against its user's share of watches.
     Watches,
@@ -131,6 +132,15 @@ impl RequestBody {
                 It::charged("LeaderlessRead", RequestKeys::Leaderless(request))
             }
             Self::Get { key, .. } => It::charged("Get", RequestKeys::Key(key)),
+            Self::TxnGet(get) => {
+                let read = It::charged("Get", RequestKeys::Key(&get.key));
+                match get.step {
+                    QueueStep::Read { .. } => read,
+                    // If a quota refused it, the next transaction would have to wait for nothing.
+                    QueueStep::Leave => It { is_charged: false, ..read },
+                    QueueStep::Wait { .. } => It { lifetime: Lifetime::Waits, ..read },
+                }
+            }
             Self::Range { query, .. } | Self::ExpiringRange { query, .. } => {
                 It::charged("Range", RequestKeys::Range(&query.start, &query.end))
             }

@@ -27,6 +27,7 @@ pub mod catalog;
 pub mod copysets;
 pub mod description;
 pub mod descriptor;
+pub mod key_queue;
 mod key_ranges;
 pub mod knobs;
 mod lane_address;

@@ -13,6 +13,7 @@ use atoll_base::{
 };
 use bytes::Bytes;
 
+use crate::key_queue::TxnGet;
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
 use crate::pause::{Pause, Paused, Resume};
@@ -220,6 +221,8 @@ pub enum RequestBody {
     /// Reserves keys for a transaction that keeps losing against others. The response comes when no
     /// older one has any of them.
     Reserve(Box<Reservation>),
+    /// Reads a key for a transaction, which may have to wait for its turn.
+    TxnGet(Box<TxnGet>),
     /// Returns the revision once the transactions that the shard has committed so far are resolved
     /// in all other shards.
     AwaitResolved,
@@ -443,6 +446,8 @@ pub enum ResponseBody {
     Paused(Box<Paused>),
     /// The keys are reserved, or released.
     Reserved,
+    /// The key has a queue, and it is not the turn of the transaction.
+    Queued,
     /// No response, but a link's report of where the node has spent the time of the response with
     /// the same id, in microseconds: in the queue, for the disk, and to apply it.
     Stages([u32; 3]),

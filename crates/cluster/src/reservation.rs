@@ -51,6 +51,8 @@ pub struct Tries {
     pub seniority: Seniority,
     /// How often its conditions did not hold.
     pub failed: u32,
+    /// How long it has waited in [queues](crate::key_queue) since the first of those tries.
+    pub queued: Duration,
 }
 
 /// The keys that a transaction reserves in one shard.

@@ -288,7 +288,16 @@ impl kv_server::Kv for Services {
         }
     }
 
+    async fn await_turn(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
+        super::txn_read::run(&self.client, request, true).await.map(Response::new)
+    }
+
     async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
+        if request.get_ref().txn.is_some() {
+            return Box::pin(super::txn_read::run(&self.client, request, false))
+                .await
+                .map(Response::new);
+        }
         let (keyspace, get) = self.unpack(request, |it| &it.keyspace);
         let as_range = pb::RangeRequest {
             consistency: get.consistency,
@@ -308,6 +317,7 @@ impl kv_server::Kv for Services {
             kv: read.kv.map(|kv| pb::KeyValue { expires_at_ms, ..key_value(kv) }),
             revision: read.revision.0,
             staleness_ms: u64::try_from(read.staleness.as_millis()).unwrap_or(u64::MAX),
+            queued: false,
         }))
     }
 

@@ -18,6 +18,7 @@ mod snapshots;
 mod streams;
 mod subjects;
 mod transact;
+mod txn_read;
 mod watch;
 
 use std::path::PathBuf;

@@ -375,7 +375,7 @@ impl Session {
             let of_node = if self.is_member && requester.is_none() { GATEWAY_CALLS_MAX } else { 0 };
             let limit = self.in_flight_max.max(of_node);
             if long.waits.len() >= limit {
-                return Err(self.too_many(limit, "calls waiting for locks and messages"));
+                return Err(self.too_many(limit, "calls waiting for locks, messages and turns"));
             }
             long.waits.insert(id, take_share()?);
             return Ok(());
@@ -443,9 +443,12 @@ impl Session {
                 }
                 true
             }
-            Ok(ResponseBody::Command(Reply::Lock(_)) | ResponseBody::Stream(_)) => {
-                lock(&self.long).waits.remove(&answer.id).is_none()
-            }
+            Ok(
+                ResponseBody::Command(Reply::Lock(_))
+                | ResponseBody::Stream(_)
+                | ResponseBody::Get { .. }
+                | ResponseBody::Queued,
+            ) => lock(&self.long).waits.remove(&answer.id).is_none(),
             // There was no memory for a batch. The shard keeps the watch, and may send further
             // batches, until the client cancels it and resumes with another one.
             Err(failure) if failure.code == Code::Overloaded && self.is_watching(answer.id) => {

@@ -1,6 +1,6 @@
 //! `Kv.Transact`: this node coordinates a transaction over any keyspaces, under the caller's id.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::refusal::keyspace_over_quota;
 use atoll_api::{CommandId, Op, Refused, Reply, TxnOp};
@@ -33,11 +33,19 @@ pub(super) async fn run(
 ) -> Result<pb::TransactResponse, Status> {
     let client = &services.client;
     let login = login_of(&request)?;
-    let pb::TransactRequest { id, parts, outcome_only, keyspace_ids, priority, job_ids } =
-        std::mem::take(request.get_mut());
+    let pb::TransactRequest {
+        id,
+        parts,
+        outcome_only,
+        keyspace_ids,
+        priority,
+        job_ids,
+        number,
+        queued_ms,
+    } = std::mem::take(request.get_mut());
     let content = pb::TransactRequest { parts, ..Default::default() };
     let id = checked_id(services.id_for(id, &content))?;
-    let tries = decode_tries(&priority)?;
+    let tries = decode_tries(&priority, number, Duration::from_millis(queued_ms))?;
     let count = content.parts.len();
     if count > PARTS_MAX || ![0, count].contains(&keyspace_ids.len()) {
         let ids = keyspace_ids.len();
@@ -162,22 +170,23 @@ async fn add_part(
 }
 
 /// Reads the field `priority`. An empty one is that of a transaction which begins now.
-fn decode_tries(priority: &str) -> Result<Tries, Status> {
+fn decode_tries(priority: &str, number: u64, queued: Duration) -> Result<Tries, Status> {
     if priority.is_empty() {
         let began = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
-        return Ok(Tries { seniority: Seniority { began, number: random() }, failed: 0 });
+        let number = if number == 0 { random() } else { number };
+        return Ok(Tries { seniority: Seniority { began, number }, failed: 0, queued });
     }
     let numbers = priority.splitn(4, '-').map(|number| u64::from_str_radix(number, 16).ok());
     match numbers.collect::<Option<Vec<_>>>().as_deref() {
         Some(&[began, number, failed]) if let Ok(failed) = failed.try_into() => {
-            Ok(Tries { seniority: Seniority { began: Timestamp(began), number }, failed })
+            Ok(Tries { seniority: Seniority { began: Timestamp(began), number }, failed, queued })
         }
         _ => Err(invalid("transaction refused: its priority is not that of a response")),
     }
 }
 
 /// The field `priority` after another try has failed.
-fn encode_tries(Tries { seniority, failed }: Tries) -> String {
+fn encode_tries(Tries { seniority, failed, .. }: Tries) -> String {
     format!("{:x}-{:x}-{:x}", seniority.began.0, seniority.number, failed.saturating_add(1))
 }
 

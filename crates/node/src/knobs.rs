@@ -36,6 +36,12 @@ atoll_base::knobs! {
     /// Reservations of one shard. Beyond it the youngest is dropped, so the oldest always gets its
     /// turn.
     reservations_max: usize = 64, tiny [1, 2];
+    /// The keys of one shard on which transactions take turns. On further keys they conflict.
+    key_queues_max: usize = 256, tiny [1];
+    /// The transactions that wait for their turn in one shard.
+    key_queue_waiters_max: usize = 16_384, tiny [2];
+    /// The queue of a key ends after so many turns in a row that have not written it.
+    turns_without_write_max: usize = 16, tiny [2];
     /// The paged reads that a replica remembers. Beyond this number, the user with the most reads
     /// loses one.
     paged_reads_max: usize = 64, tiny [1, 2];

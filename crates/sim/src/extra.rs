@@ -76,6 +76,8 @@ extras! {
     Backups = "backups", 50;
     /// Nodes fail for seconds, one after the other.
     Outages = "outages", 20;
+    /// Transactions take turns on one key.
+    Turns = "turns", 5;
 }
 
 impl Extra {

@@ -32,6 +32,8 @@ pub const TICKETED: u32 = 6_000;
 pub const SEMAPHORE: u32 = 6_001;
 /// The stream that is created again and again.
 pub const RECREATED: u32 = 6_002;
+/// The key on which transactions take turns.
+pub const CONTENDED: u32 = 6_003;
 /// Keys that a lock of any shard guards begin here. The names of the locks follow them.
 pub const FENCED_FROM: u32 = 6_010;
 /// Names of streams whose dead letters are redriven begin here.

@@ -247,6 +247,10 @@ def transact(attempts: _native.Attempts, function: Callable[[Transaction], T], s
         except Exception as raised:
             # Inconsistent reads may be the cause; then there is another attempt.
             error = raised
+        except BaseException:
+            # The traceback of a cancelled task may keep the attempt alive for long.
+            attempts.close()
+            raise
         finally:
             transaction._open = None
             settled.update(transaction._settled)

@@ -34,6 +34,10 @@ impl Changes {
         self.deletes.iter().any(|keys| contains(keys, key))
     }
 
+    pub(super) fn has_put(&self, key: &Bytes) -> bool {
+        self.puts.contains_key(key)
+    }
+
     /// Whether a key that is stored is gone after the transaction.
     pub(super) fn hides(&self, key: &Bytes) -> bool {
         self.is_deleted(key) && !self.puts.contains_key(key)

@@ -32,6 +32,10 @@ const CALLERS_TIME_MAX: Duration = Duration::from_secs(4);
 pub(super) struct Contention {
     inner: Arc<Inner>,
     began: Instant,
+    /// Identifies the transaction in queues and reservations.
+    number: u64,
+    /// How long it has waited for turns.
+    queued: Duration,
     retries: ConflictRetries,
     conflicts: u32,
     last_conflict: Option<(Failure, Instant)>,
@@ -60,6 +64,8 @@ impl Contention {
         Self {
             inner,
             began,
+            number: random(),
+            queued: Duration::ZERO,
             retries,
             conflicts: 0,
             last_conflict: None,
@@ -74,11 +80,22 @@ impl Contention {
         Self { user: user.map(str::to_owned), ..self }
     }
 
+    /// The number and the start of the transaction.
+    pub(super) fn identity(&self) -> (u64, Instant) {
+        (self.number, self.began)
+    }
+
+    /// Notes how long all attempts have waited for turns.
+    pub(super) fn set_queued(&mut self, queued: Duration) {
+        self.queued = queued;
+    }
+
     /// Continues after the tries that a gateway's caller has made.
-    pub(super) fn resume(&mut self, Tries { seniority, failed }: Tries) {
+    pub(super) fn resume(&mut self, Tries { seniority, failed, queued }: Tries) {
         let began = Duration::from_millis(seniority.began.0);
         // Another node's clock may be ahead. The number of tries then decides alone.
         let age = UNIX_EPOCH.elapsed().unwrap_or_default().checked_sub(began).unwrap_or(AGE_MIN);
+        let age = age.saturating_sub(queued);
         if needs_priority(failed, age) {
             self.begin_priority(seniority);
             self.callers_time = Some(time_for_attempt(failed, age).min(CALLERS_TIME_MAX));
@@ -87,10 +104,7 @@ impl Contention {
 
     fn begin_priority(&mut self, seniority: Seniority) {
         let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
-        let map = self.inner.map.load();
-        let auth = map.catalog.auth();
-        let user = self.user.as_ref().and_then(|name| auth.users.get(name));
-        let rights = user.filter(|_| auth.mode == AuthMode::On).map(|user| auth.rights_of(user));
+        let rights = self.user.as_ref().and_then(|name| self.inner.rights_of(name));
         self.priority = Some(Priority { inner, seniority, rights, keys });
         // Others wait from now on.
         self.retries.shorten();
@@ -120,11 +134,12 @@ impl Contention {
             self.conflicts += 1;
             self.last_conflict = Some((failure.clone(), Instant::now()));
         }
-        let age = self.began.elapsed();
+        let age = self.began.elapsed().saturating_sub(self.queued);
         if self.priority.is_none() && needs_priority(self.conflicts, age) {
-            let began = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age);
+            let began =
+                UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(self.began.elapsed());
             let began = Timestamp(began.as_millis() as u64);
-            self.begin_priority(Seniority { began, number: random() });
+            self.begin_priority(Seniority { began, number: self.number });
         }
         self.retries.pause(&self.inner, failure, deadline).await?;
         if let Some(priority) = &self.priority {
@@ -146,6 +161,15 @@ impl Contention {
             }
             _ => failure,
         }
+    }
+}
+
+impl Inner {
+    /// The rights of a gateway's user; `None` if the cluster does not check any.
+    pub(super) fn rights_of(&self, user: &str) -> Option<Rights> {
+        let map = self.map.load();
+        let auth = map.catalog.auth();
+        auth.users.get(user).filter(|_| auth.mode == AuthMode::On).map(|it| auth.rights_of(it))
     }
 }
 

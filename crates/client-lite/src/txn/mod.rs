@@ -16,6 +16,7 @@ pub(crate) mod scan;
 mod terms;
 pub(crate) mod ticket;
 pub(crate) mod transaction;
+pub(crate) mod turn;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

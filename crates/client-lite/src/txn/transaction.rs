@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use atoll_api::increment::Increment;
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
-    Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, Relation,
+    Compare, CompareTarget, Expiry, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp, Relation,
     StreamStep, TxnResult,
 };
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
@@ -26,6 +26,7 @@ use super::publication::{Cancellation, Publication};
 use super::routing::ChosenPartitions;
 use super::terms::Terms;
 use super::ticket::without_effect;
+use super::turn::{QueuedTime, Replaced, Turn, TurnGuard};
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
@@ -44,6 +45,7 @@ pub struct Transaction {
     /// Without it, each request has the client's timeout.
     deadline: Option<Instant>,
     state: Arc<Mutex<State>>,
+    turn: Arc<Turn>,
 }
 
 #[derive(Default)]
@@ -62,10 +64,30 @@ struct State {
     refusal: Option<Failure>,
 }
 
+impl State {
+    /// The keys that it has read and puts.
+    fn replaced(&self) -> Replaced {
+        let is_put = |keyspace: KeyspaceId, key: &Bytes| {
+            let mut names = self.read_in.iter().filter(|(_, id)| **id == keyspace);
+            names.any(|(name, _)| self.keyspaces.get(name).is_some_and(|it| it.has_put(key)))
+        };
+        let replaced = |(keyspace, read): &(KeyspaceId, Compare)| match read.target {
+            CompareTarget::Mod(at)
+                if read.end == KeyEnd::Single && is_put(*keyspace, &read.key) =>
+            {
+                Some(((*keyspace, read.key.clone()), at))
+            }
+            _ => None,
+        };
+        self.unchanged.iter().filter_map(replaced).collect()
+    }
+}
+
 impl Client {
     /// Runs a closure that reads and writes keys of any strict keyspaces, and commits it
-    /// atomically. On a conflict the closure runs again, so it must have no side effects. One that
-    /// keeps losing gets priority over younger writers. Takes at most
+    /// atomically. On a conflict the closure runs again, so it must have no side effects.
+    /// Transactions that conflict on a key then take turns, and one that still keeps losing gets
+    /// priority over younger writers. Takes at most
     /// [`Options::timeout`](crate::Options::timeout).
     ///
     /// Cancel safe: a dropped transaction is applied completely or not at all.
@@ -95,13 +117,15 @@ impl Client {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        self.transaction_until(Some(self.default_deadline()), run).await
+        self.transaction_until(Some(self.default_deadline()), &Arc::default(), run).await
     }
 
     /// As [`Client::transaction`]. Without `end`, it repeats the closure for as long as it conflicts.
+    /// It adds its waits for turns to `queued`.
     pub(crate) async fn transaction_until<T, F>(
         &self,
         end: Option<Instant>,
+        queued: &Arc<QueuedTime>,
         run: impl Fn(Transaction) -> F,
     ) -> Result<T, Failure>
     where
@@ -109,18 +133,29 @@ impl Client {
     {
         let next_deadline = || end.unwrap_or_else(|| self.default_deadline());
         let mut contention = Contention::new(self.inner());
+        let (queued_before, mut conflicted) = (queued.total(), Replaced::new());
         loop {
+            let turn =
+                Arc::new(Turn::new(self.inner(), contention.identity(), end, queued, conflicted));
+            let guard = TurnGuard(Arc::clone(&turn));
             let transaction =
-                Transaction { client: self.clone(), deadline: end, state: Arc::default() };
+                Transaction { client: self.clone(), deadline: end, state: Arc::default(), turn };
             let result = run(transaction.clone()).await;
             let mut state = std::mem::take(&mut *transaction.lock());
             let result = result.and_then(|value| state.refusal.take().map_or(Ok(value), Err));
+            conflicted = state.replaced();
             let terms = Terms { priority: contention.priority(), ..Terms::until(next_deadline()) };
             let outcome = match result.is_ok() {
                 true => self.commit(state, terms).await,
                 // The error may be caused by inconsistent reads.
                 false => self.check(state.unchanged, terms).await,
             };
+            match outcome {
+                Ok(None) if result.is_ok() => guard.on_committed(&conflicted),
+                // The others need not wait for the pause below.
+                _ => drop(guard),
+            }
+            contention.set_queued(queued.total().saturating_sub(queued_before));
             match outcome {
                 Ok(None) => return result.map_err(|failure| contention.explain(failure)),
                 Ok(Some(failure)) => {
@@ -263,8 +298,8 @@ impl Transaction {
         if let Some(known) = self.with(keyspace, |changes| changes.known(&key)) {
             return Ok(known);
         }
-        let read = RangeRead::new(self.keyspace_id(keyspace).await?, key.clone(), KeyEnd::Single);
-        let value = self.read(read).await?.kvs.pop().map(|kv| kv.value);
+        let part = PartKey { keyspace: self.keyspace_id(keyspace).await?, key: key.clone() };
+        let value = self.read_key(part).await?.map(|kv| kv.value);
         self.with(keyspace, |changes| changes.read.insert(key, value.clone()));
         Ok(value)
     }
@@ -526,6 +561,20 @@ impl Transaction {
             read_in.insert(keyspace.to_owned(), id);
         }
         Ok(id)
+    }
+
+    /// Reads one key, and adds it to the read set.
+    async fn read_key(&self, part: PartKey) -> Result<Option<KeyValue>, Failure> {
+        let end = KeyEnd::Single;
+        if !self.client.inner().has_queues(part.keyspace, &part.key) {
+            let read = self.read(RangeRead::new(part.keyspace, part.key, end));
+            return Ok(Box::pin(read).await?.kvs.pop());
+        }
+        let kv = self.turn.get(&part, || self.deadline()).await?;
+        let target = CompareTarget::Mod(kv.as_ref().map_or(Revision::ZERO, |kv| kv.mod_revision));
+        let compare = Compare { key: part.key, end, target, relation: Relation::Equal };
+        self.lock().unchanged.push((part.keyspace, compare));
+        Ok(kv)
     }
 
     /// Carries out a read, and adds it to the read set.

@@ -30,6 +30,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a job whose end is not confirmed keeps those of other streams from its slot.
 const SETTLE_WAIT: Duration = Duration::from_secs(1);
+/// The least time between two checks of a hold.
+const HOLD_CHECK_MIN: Duration = Duration::from_millis(10);
 /// A job that crashes its worker so often beyond its tries dies without the hook, which may be the cause.
 const HOOK_CRASHES_MAX: u64 = 2;
 
@@ -132,7 +134,7 @@ impl Attempt {
                 self.report(&Failure::new(Code::PreconditionFailed, text));
                 Verdict::GiveBack
             }
-            () = async { sleep(hold.unwrap_or_default()).await }, if hold.is_some() => {
+            () = self.work_for(hold.unwrap_or_default()), if hold.is_some() => {
                 let text = format!("the job has run for its hold of {} ms", hold.map_or(0, millis));
                 self.report(&Failure::new(Code::DeadlineExceeded, text.clone()));
                 Verdict::Fail(text)
@@ -140,6 +142,18 @@ impl Attempt {
         };
         task.abort();
         verdict
+    }
+
+    /// Waits for `time`, without counting what the job's transaction waits for its turn on a key.
+    async fn work_for(&self, time: Duration) {
+        let (began, queued) = (tokio::time::Instant::now(), &self.job.0.queued);
+        let before = queued.total();
+        let mut left = time;
+        while !left.is_zero() {
+            // `left` does not shrink while the job waits for a turn, so a tiny one would make this spin.
+            sleep(left.max(HOLD_CHECK_MIN.min(time))).await;
+            left = time.saturating_sub(began.elapsed().saturating_sub(queued.total() - before));
+        }
     }
 
     /// Reports an error, and decides what it means for the job (WORK-4).

@@ -165,6 +165,7 @@ impl RunnerBuilder {
     }
 
     /// Sets the timeout of a job, which begins with its handler. By default, or with zero, there is none.
+    /// The time that its transaction waits for its turn on a key does not count.
     pub fn hold(mut self, at_most: Duration) -> Self {
         self.callbacks.hold = Some(at_most).filter(|it| !it.is_zero());
         self

@@ -238,6 +238,7 @@ impl Dispatcher {
             is_ending,
             has_ended,
             lost,
+            queued: Arc::default(),
         }));
         self.running.insert(running, Arc::downgrade(&job.0));
         let attempt = Attempt {

@@ -14,6 +14,7 @@ use super::outcome::{Ending, outcome_of};
 use crate::stream::Stream;
 use crate::stream::fetch::{FetchedJob, Retries};
 use crate::txn::transaction::Transaction;
+use crate::txn::turn::QueuedTime;
 
 /// A job that a [`Runner`](crate::Runner) has given to its handler. Cloning is cheap.
 #[derive(Clone)]
@@ -33,6 +34,8 @@ pub(super) struct Shared {
     /// A transaction has ended it.
     pub(super) has_ended: AtomicBool,
     pub(super) lost: Notify,
+    /// How long its transactions have waited for their turn on a key.
+    pub(super) queued: Arc<QueuedTime>,
 }
 
 impl RunningJob {
@@ -124,7 +127,7 @@ impl RunningJob {
             self.add_end(&transaction, error).await
         };
         let client = self.stream().keyspace().client();
-        let Err(failure) = client.transaction_until(None, attempt).await else {
+        let Err(failure) = client.transaction_until(None, &self.0.queued, attempt).await else {
             self.0.has_ended.store(true, Ordering::Release);
             return Ok(());
         };

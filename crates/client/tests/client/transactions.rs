@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::fake::{Fake, Fault};
+use crate::fake::{BUSY_KEY, Fake, Fault};
 use atoll_api::{Command, CommandId, Decision, IntentOp, Op, PartKey, PutOp, Unsettled};
 use atoll_base::{ClientId, Sequence};
 use atoll_client::{
@@ -70,6 +70,14 @@ async fn failed_condition_changes_no_shard() {
     assert_eq!(value(&client, "split", "z").await.unwrap(), "1");
     // The locks are released.
     split.put("g", "2").await.unwrap();
+}
+
+#[tokio::test]
+async fn transaction_whose_turn_never_comes_reads_the_key_before_its_timeout() {
+    let (_fake, client) = cluster().await;
+    client.keyspace("split").put(BUSY_KEY, "1").await.unwrap();
+    let read = client.transaction(async |txn| txn.get("split", BUSY_KEY).await);
+    assert_eq!(read.await.unwrap().unwrap(), "1");
 }
 
 #[tokio::test]

@@ -101,9 +101,9 @@ impl SessionAccess {
             }
             self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
             if caller.requester.role == Role::Limited
-                && matches!(request.body, RequestBody::Reserve(_))
+                && matches!(request.body, RequestBody::Reserve(_) | RequestBody::TxnGet(_))
             {
-                view.with(|catalog| limit_reservation(&caller.rights, request, catalog));
+                view.with(|catalog| limit_to_writable(&caller.rights, request, catalog));
             }
             if request.body.describe().is_filtered && caller.rights.level() == Level::User {
                 let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
@@ -228,10 +228,15 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
 }
 
-fn limit_reservation(rights: &Rights, request: &mut ShardRequest, catalog: &Catalog) {
-    let keyspace = keyspace_of(request, catalog).unwrap_or_default();
-    if let RequestBody::Reserve(reservation) = &mut request.body {
-        Check { rights, keyspace }.limit_reservation(reservation, catalog);
+/// A user who may only read a key must not hold up its writers.
+fn limit_to_writable(rights: &Rights, request: &mut ShardRequest, catalog: &Catalog) {
+    let check = Check { rights, keyspace: keyspace_of(request, catalog).unwrap_or_default() };
+    match &mut request.body {
+        RequestBody::Reserve(reservation) => check.limit_reservation(reservation, catalog),
+        RequestBody::TxnGet(get) if check.key(Action::Write, &get.key).is_err() => {
+            request.body = get.plain();
+        }
+        _ => {}
     }
 }
 

@@ -134,6 +134,7 @@ fn kv(method: &str) -> Option<Method> {
     });
     Some(match method {
         "Get" => unary(field!(pb::GetRequest, Read, key)),
+        "AwaitTurn" => unary(field!(pb::GetRequest, Read, key)).lasting(Waits),
         "Range" => unary(range),
         "Leaderless" => unary(message!(|call, m: pb::LeaderlessRequest| {
             let check = call.keyspace(&m.keyspace);

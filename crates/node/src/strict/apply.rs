@@ -223,6 +223,7 @@ impl Replica {
                 catalog.advance(state_machine.revision());
             }
         }
+        self.reads.queues.on_applied(&events, turn.now);
         self.watches.hold(events);
         if state_machine.applied_term().recoveries() > term.recoveries() {
             // A forced recovery compacted all history: running watches must see that too.

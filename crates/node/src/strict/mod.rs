@@ -14,6 +14,7 @@ mod faults;
 pub(crate) mod history;
 pub(crate) mod history_limits;
 pub(crate) mod key_expiry;
+mod key_queues;
 mod large_entries;
 mod leader_contact;
 pub(crate) mod leader_timers;

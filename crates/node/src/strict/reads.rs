@@ -16,12 +16,14 @@ use atoll_api::{Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, Reply
 use atoll_base::{
     Code, Failure, LeaseId, LogIndex, NodeId, Revision, Time, Timestamp, injected_bug,
 };
+use atoll_cluster::key_queue::{QueueStep, TxnGet};
 use atoll_cluster::pause::Paused;
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
 use atoll_state_machine::StateMachine;
 use bytes::Bytes;
 
 use super::history_limits::HistoryPolicy;
+use super::key_queues::KeyQueues;
 use super::paged_reads::PagedReads;
 use super::timers::Timers;
 use crate::health::{CLOCK_TOLERANCE, TimeTrust};
@@ -34,6 +36,8 @@ pub(crate) enum ReadOp {
         key: Bytes,
         at: Option<Revision>,
     },
+    /// It becomes a `Get`, unless the queue of its key takes it.
+    TxnGet(TxnGet),
     Range(RangeQuery),
     ExpiringRange(RangeQuery),
     KeyHistory {
@@ -128,6 +132,7 @@ impl ReadOp {
             | Self::Resolved(_)
             | Self::Coordination(_)
             | Self::History(..)
+            | Self::TxnGet(_)
             | Self::Refusal(_)
             | Self::Stream(_) => false,
         }
@@ -197,6 +202,8 @@ pub(crate) struct Reads {
     /// The local state includes every write acknowledged before this time.
     complete_at: Option<Time>,
     pub(crate) paged: PagedReads,
+    /// Their waiters are not in `count`, so that they can't keep out the commit that they wait for.
+    pub(crate) queues: KeyQueues,
 }
 
 impl Reads {
@@ -267,13 +274,14 @@ impl Reads {
         self.refuse_all(reads.unwrap_or_default(), leader, turn);
     }
 
-    /// Fails the reads that are unconfirmed or blocked by intents.
+    /// Fails the reads that are unconfirmed, blocked by intents, or waiting for a turn.
     pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
         let mut reads = std::mem::take(&mut self.queued);
         self.queued_after = LogIndex::ZERO;
         reads.append(&mut self.locked);
         reads.extend(std::mem::take(&mut self.asked).into_values().flat_map(|g| g.reads));
         self.refuse_all(reads, leader, turn);
+        self.queues.clear().for_each(|caller| turn.refuse(caller, unconfirmed(leader)));
     }
 
     /// Fails all reads, because the replica applies nothing more.
@@ -308,8 +316,7 @@ impl Reads {
         leader: Option<NodeId>,
         turn: &mut TurnContext,
     ) {
-        let failure =
-            Failure::new(Code::NotLeader, "leadership could not be confirmed").with_leader(leader);
+        let failure = unconfirmed(leader);
         self.count -= reads.len();
         for (caller, _) in reads {
             turn.refuse(caller, failure.clone());
@@ -359,6 +366,14 @@ impl Reads {
             }
             if !group.reads.is_empty() {
                 self.confirmed.push_back((index, group));
+            }
+        }
+        for (caller, key) in self.queues.advance(turn) {
+            let what = ReadOp::Get { key, at: None };
+            self.count += 1;
+            match may_read(&what, turn) {
+                true => self.serve_one(caller, what, state_machine, timers, turn),
+                false => self.locked.push((caller, what)),
             }
         }
         let since = self.locked_since.unwrap_or(turn.now);
@@ -421,6 +436,36 @@ impl Reads {
         }
         self.count -= 1;
         self.read(caller, state_machine, timers, what, Duration::ZERO, turn);
+    }
+
+    /// Lets a transaction wait or leave. Returns its key if it may read that at once.
+    fn meet_queue(
+        &mut self,
+        caller: PendingRequest,
+        TxnGet { key, txn, step }: TxnGet,
+        state_machine: &StateMachine,
+        turn: &mut TurnContext,
+    ) -> Option<Bytes> {
+        if let QueueStep::Read { conflicted_at: Some(revision) } = step
+            && key.len() as u64 <= turn.config.limits.state_machine.key_bytes_max
+            && let Ok(kv) = state_machine.get(turn.engine.as_ref(), &key, None)
+        {
+            turn.bytes_read += kv.as_ref().map_or(0, KeyValue::cost);
+            // Otherwise the transaction has failed because of another key.
+            if kv.map_or(Revision::ZERO, |kv| kv.mod_revision) != revision {
+                self.queues.open(&key, turn.now);
+            }
+        }
+        match step {
+            QueueStep::Leave => {
+                self.queues.leave(&key, txn, turn);
+                turn.answer(caller, ResponseBody::Queued);
+            }
+            _ if !self.queues.must_wait(&key, txn) => return Some(key),
+            QueueStep::Read { .. } => turn.answer(caller, ResponseBody::Queued),
+            QueueStep::Wait { age } => self.queues.join(&key, caller, (txn, age), turn),
+        }
+        None
     }
 
     /// Fails reads past their deadline.
@@ -541,6 +586,20 @@ impl Reads {
             ReadOp::Resume(revision) => (Ok(ResponseBody::Revision(revision)), 0),
             ReadOp::Refusal(reply) => (Ok(ResponseBody::Command(*reply)), 0),
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
+            ReadOp::TxnGet(get) => {
+                if let Some(key) = self.meet_queue(caller, get, state_machine, turn) {
+                    // It may still have to wait for an intent.
+                    self.count += 1;
+                    self.serve_one(
+                        caller,
+                        ReadOp::Get { key, at: None },
+                        state_machine,
+                        timers,
+                        turn,
+                    );
+                }
+                return;
+            }
             ReadOp::Stream(query) => {
                 return timers.deliveries.on_request(caller, query, state_machine, turn);
             }
@@ -548,6 +607,10 @@ impl Reads {
         turn.bytes_read += visited;
         turn.answers.push(caller.answer(body));
     }
+}
+
+fn unconfirmed(leader: Option<NodeId>) -> Failure {
+    Failure::new(Code::NotLeader, "leadership could not be confirmed").with_leader(leader)
 }
 
 /// What the lists of a response about leases or locks have cost beyond their size.

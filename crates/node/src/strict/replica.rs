@@ -504,6 +504,7 @@ impl Replica {
             self.unfinished.next_deadline(),
             self.writes.next_deadline(),
             self.reservations.next_deadline(),
+            self.state_machine().and_then(|_| self.reads.queues.next_deadline()),
         ])
     }
 

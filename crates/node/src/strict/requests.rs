@@ -16,6 +16,7 @@ use atoll_api::{
     stream_home,
 };
 use atoll_base::{Code, Epoch, Failure, LeaseId, NodeId, Retry, Rng, ShardId, Time, injected_bug};
+use atoll_cluster::key_queue::{QueueStep, TxnGet};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
     Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
@@ -141,6 +142,7 @@ impl Replica {
             RequestBody::ExpiringRange { query, consistency, .. } => {
                 self.start_read(caller, ReadOp::ExpiringRange(query), consistency, turn);
             }
+            RequestBody::TxnGet(get) => self.start_txn_get(caller, *get, turn),
             RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),
             RequestBody::CancelWatch { watch } => {
                 self.watches.cancel(caller.origin, watch);
@@ -364,6 +366,7 @@ impl Replica {
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.check_range(&query.start, &query.end)
             }
+            RequestBody::TxnGet(get) => self.check_range(&get.key, &KeyEnd::Single),
             RequestBody::Watch(watch) => self.check_range(&watch.start, &watch.end),
             RequestBody::Lock { lock } | RequestBody::Observe { lock } => {
                 self.check_range(lock, &KeyEnd::Single)
@@ -568,6 +571,23 @@ impl Replica {
         Err(Failure::new(Code::StaleEpoch, text))
     }
 
+    fn start_txn_get(&mut self, caller: PendingRequest, get: TxnGet, turn: &mut TurnContext) {
+        match get.step {
+            // Its reservation keeps the holder of the turn from writing, so a wait would help nobody.
+            QueueStep::Read { .. } | QueueStep::Wait { .. }
+                if self.reservations.is_granted(get.txn) =>
+            {
+                self.reads.push(caller, ReadOp::Get { key: get.key, at: None });
+            }
+            // This response has no data, so it needs no confirmation.
+            QueueStep::Read { .. } if self.reads.queues.must_wait(&get.key, get.txn) => {
+                turn.answer(caller, ResponseBody::Queued);
+            }
+            // A `Leave` takes this way too, so that it does not overtake the `Wait` before it.
+            _ => self.reads.push(caller, ReadOp::TxnGet(get)),
+        }
+    }
+
     fn start_read(
         &mut self,
         caller: PendingRequest,
@@ -673,6 +693,7 @@ fn is_safe_at_any_range(body: &RequestBody) -> bool {
         | RequestBody::LeaseOwners { .. }
         | RequestBody::Pause(_)
         | RequestBody::Resume(_)
+        | RequestBody::TxnGet(_)
         | RequestBody::KeyHistory { .. } => true,
         _ => false,
     }

@@ -105,6 +105,11 @@ impl Reservations {
         self.held.values().map(deadline).min()
     }
 
+    /// Whether the transaction with this number has its keys.
+    pub(crate) fn is_granted(&self, txn: u64) -> bool {
+        self.held.iter().any(|(seniority, held)| seniority.number == txn && held.waiter.is_none())
+    }
+
     /// Whether the command takes keys that an older transaction than its own has reserved.
     pub(crate) fn turn_away(&self, command: &Command) -> bool {
         if self.held.is_empty() {

@@ -216,6 +216,7 @@ impl LoadSample {
         self.measure(body);
         match body {
             RequestBody::Get { key, .. } => self.count(key),
+            RequestBody::TxnGet(get) => self.count(&get.key),
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.count(&query.start)
             }
@@ -253,6 +254,7 @@ impl LoadSample {
             | Lease { .. }
             | Lock { .. }
             | Locks { .. }
+            | RequestBody::TxnGet(_)
             | Check { .. } => {
                 self.meter.reads += 1;
             }

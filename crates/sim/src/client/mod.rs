@@ -18,6 +18,7 @@ mod account_lists;
 pub(crate) mod agent;
 pub(crate) mod appender;
 pub(crate) mod bootstrap;
+pub(crate) mod contenders;
 mod context;
 pub(crate) mod control_user;
 pub(crate) mod controller;

@@ -11,6 +11,7 @@ use crate::check::shares::LOCKS_MAX;
 use crate::client::account_group::Group;
 use crate::client::agent::Agent;
 use crate::client::appender::Appender;
+use crate::client::contenders::Contenders;
 use crate::client::control_user::ControlUser;
 use crate::client::controller::Controller;
 use crate::client::guarded_writer::{GuardedWriter, Writes};
@@ -221,6 +222,9 @@ impl Agents {
             let group = if rng.chance(1, 2) { groups[0] } else { any_group(&mut rng) };
             let workload = NamedJobUser::new(number, group, rng.fork());
             self.extras.push(Box::new(Sequential::new(number, workload, &mut rng)));
+        }
+        if let Some((number, mut rng)) = part(Extra::Turns) {
+            self.extras.push(Box::new(Contenders::new(number, any_group(&mut rng), rng)));
         }
     }
 

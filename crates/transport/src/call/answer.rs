@@ -51,7 +51,9 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
             kv: kv.map(key_value),
             revision: revision.0,
             staleness_ms: millis(staleness),
+            queued: false,
         }),
+        ResponseBody::Queued => Body::Get(pb::GetResponse { queued: true, ..Default::default() }),
         ResponseBody::Range { page, newest, staleness } => {
             Body::Range(encode_page_bytes(&page, newest, staleness))
         }
@@ -144,6 +146,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             revision: Revision(compact.revision),
             compacted: Revision(compact.compacted),
         }),
+        Body::Get(get) if get.queued => ResponseBody::Queued,
         Body::Get(get) => ResponseBody::Get {
             kv: get.kv.map(decode_key_value),
             revision: Revision(get.revision),

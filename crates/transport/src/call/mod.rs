@@ -48,7 +48,7 @@ pub use op::{
     encode_reply,
 };
 pub use read::{decode_range, encode_page, key_value, range_end};
-pub use request::{decode_call, encode_call, encode_member};
+pub use request::{decode_call, decode_txn_get, encode_call, encode_member};
 pub use stream::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_delivery,
     encode_message, encode_messages, encode_new_message, encode_published, encode_stream_info,

@@ -8,6 +8,7 @@ use atoll_api::{
 use atoll_base::{
     Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Term, Time,
 };
+use atoll_cluster::key_queue::{QueueStep, TxnGet};
 use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ShardRequest};
 use atoll_wire::v1 as pb;
 
@@ -153,7 +154,40 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
     })
 }
 
+/// Returns the read of a transaction, if the request is one.
+///
+/// # Errors
+/// `InvalidArgument` if it also has other options.
+pub fn decode_txn_get(get: &pb::GetRequest) -> Result<Option<TxnGet>, Failure> {
+    let Some(txn) = get.txn else { return Ok(None) };
+    if get.consistency != 0 || get.on_follower || get.at_revision != 0 || get.with_expiry {
+        return Err(malformed("get refused: txn excludes all other options"));
+    }
+    let step = match txn.age_ms {
+        _ if txn.leave => QueueStep::Leave,
+        Some(age_ms) => QueueStep::Wait { age: Duration::from_millis(age_ms) },
+        None => QueueStep::Read { conflicted_at: txn.conflicted_revision.map(Revision) },
+    };
+    Ok(Some(TxnGet { key: get.key.clone(), txn: txn.number, step }))
+}
+
+/// A node of 0.5.0 ignores `txn`, and serves a plain read.
+fn encode_txn_get(TxnGet { key, txn: number, step }: TxnGet) -> pb::GetRequest {
+    let mut txn = pb::TxnRead { number, ..Default::default() };
+    match step {
+        QueueStep::Read { conflicted_at } => txn.conflicted_revision = conflicted_at.map(|it| it.0),
+        QueueStep::Wait { age } => {
+            txn.age_ms = Some(age.as_millis().try_into().unwrap_or(u64::MAX))
+        }
+        QueueStep::Leave => txn.leave = true,
+    }
+    pb::GetRequest { key, txn: Some(txn), ..Default::default() }
+}
+
 fn decode_get(get: pb::GetRequest) -> Result<RequestBody, Failure> {
+    if let Some(get) = decode_txn_get(&get)? {
+        return Ok(RequestBody::TxnGet(Box::new(get)));
+    }
     if get.with_expiry {
         return Err(malformed("get refused: inside a Call, with_expiry needs a range"));
     }
@@ -244,8 +278,10 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
                 on_follower,
                 at_revision: at.unwrap_or_default().0,
                 with_expiry: false,
+                txn: None,
             })
         }
+        RequestBody::TxnGet(get) => Body::Get(encode_txn_get(*get)),
         RequestBody::Range { query, consistency, .. } => {
             Body::Range(encode_range(query, consistency))
         }

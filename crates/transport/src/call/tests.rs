@@ -6,6 +6,7 @@ use atoll_base::{
     ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
     Sequence, ShardId, Term, Time,
 };
+use atoll_cluster::key_queue::{QueueStep, TxnGet};
 use atoll_cluster::pause::{Pause, Paused, Resume};
 use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{
@@ -151,6 +152,10 @@ fn bodies() -> Vec<RequestBody> {
             applied: (Term(2), LogIndex(9)),
             commits: vec![(open_txn().txn, Some(atoll_base::Timestamp(5)))],
         })),
+        txn_get(QueueStep::Read { conflicted_at: None }),
+        txn_get(QueueStep::Read { conflicted_at: Some(Revision::ZERO) }),
+        txn_get(QueueStep::Wait { age: Duration::ZERO }),
+        txn_get(QueueStep::Leave),
         RequestBody::Reserve(Box::new(Reservation {
             seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },
             attempt: Some(atoll_api::TxnId { client: ClientId(7), sequence: Sequence(8) }),
@@ -442,6 +447,7 @@ fn answers() -> Vec<ResponseBody> {
             decisions: vec![(open_txn(), Some(atoll_base::Timestamp(5)))],
         })),
         ResponseBody::Reserved,
+        ResponseBody::Queued,
     ]
     .into_iter()
     .chain(coordinated())
@@ -578,4 +584,8 @@ fn fuzz_calls_and_answers() {
 fn an_id_without_acknowledgements_begins_at_the_first_sequence() {
     let wire = pb::CommandId { client: 5, sequence: 3, first_unacknowledged: 0, checksum: None };
     assert_eq!(command_id(wire).first_unacknowledged, Sequence(1));
+}
+
+fn txn_get(step: QueueStep) -> RequestBody {
+    RequestBody::TxnGet(Box::new(TxnGet { key: "k".into(), txn: 7, step }))
 }

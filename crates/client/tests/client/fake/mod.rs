@@ -42,6 +42,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Capacity of each caller's response queue.
 const RESPONSES_QUEUED: usize = 10_000;
+/// No transaction ever gets its turn on this key. Other keys have no queue.
+pub(crate) const BUSY_KEY: &str = "busy";
 
 struct Shard {
     descriptor: Descriptor,
@@ -494,6 +496,11 @@ impl State {
         let shard = self.shards.get_mut(&shard).unwrap();
         let state_machine = &shard.state_machine;
         let staleness = Duration::ZERO;
+        let body = match body {
+            RequestBody::TxnGet(get) if get.key == BUSY_KEY => return Ok(ResponseBody::Queued),
+            RequestBody::TxnGet(get) => get.plain(),
+            other => other,
+        };
         let is_locked = match &body {
             RequestBody::Get { key, at: None, .. } => state_machine.is_locked(key, &KeyEnd::Single),
             RequestBody::Range { query, .. } if query.at.is_none() => {

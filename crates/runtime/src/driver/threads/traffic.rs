@@ -82,11 +82,17 @@ fn interval_of(wall: Timestamp) -> u64 {
 
 /// Whether it reads or writes a user's data, and does not wait for other clients.
 fn is_for_data(request: &ShardRequest) -> bool {
-    use RequestBody::{Command, ExpiringRange, Get, Leaderless, Range, Stream};
+    use RequestBody::{Command, ExpiringRange, Get, Leaderless, Range, Stream, TxnGet};
     let body = &request.body;
     matches!(
         body,
-        Command(_) | Get { .. } | Range { .. } | ExpiringRange { .. } | Stream(_) | Leaderless(_)
+        Command(_)
+            | Get { .. }
+            | TxnGet(_)
+            | Range { .. }
+            | ExpiringRange { .. }
+            | Stream(_)
+            | Leaderless(_)
     ) && request.shard != ShardId::SYSTEM
         && !body.may_wait()
 }

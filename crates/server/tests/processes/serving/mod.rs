@@ -10,6 +10,7 @@ mod generated_requests;
 mod half_alive;
 mod handles;
 mod health;
+mod key_queues;
 mod reachability;
 mod replica_goals;
 mod request_samples;

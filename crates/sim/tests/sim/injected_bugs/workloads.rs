@@ -140,3 +140,8 @@ fn restore_that_loses_a_job_is_caught() {
 fn forbidden_name_of_a_lease_that_is_not_found_is_caught() {
     is_caught_by(Extra::Backups, InjectedBug::LeaseLocksNotSearched, &["lookups"]);
 }
+
+#[test]
+fn turn_that_two_transactions_get_is_caught() {
+    is_caught_by(Extra::Turns, InjectedBug::TurnGivenTwice, &["turns"]);
+}
