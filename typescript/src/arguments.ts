@@ -95,6 +95,7 @@ export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } 
 export function putOf(key: Data, value: Data, options: PutOptions) {
   checkOptions(options, ["ttlMs", "lease", ...CALL]);
   const { ttlMs, lease } = options;
+  lease?.checkOpen?.();
   return { key: bytes(key), value: bytes(value), ttlMs: milliseconds("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 

@@ -54,6 +54,10 @@ export interface Attempt {
   after?: SharedCall;
   /** It is sent alone, unless it follows another. Behind a proxy, it can then reach another node. */
   isRepeat?: boolean;
+  /** It is sent alone, because its response may be large. */
+  isLarge?: boolean;
+  /** Gets the first response of a watch in a stream. */
+  onEarlyResponse?: (response: Buffer) => void;
   /** Gets the id of the node's cluster, if the call asks for it and is sent alone. */
   onCluster?: (id: string) => void;
   /** Ends a unary call. It is set when the call begins. */
@@ -73,6 +77,7 @@ export interface SharedCall {
   /** It is not sent yet, and no other call follows it. */
   isLast: boolean;
   readonly resolve: (response: Buffer) => void;
+  readonly onEarlyResponse: Attempt["onEarlyResponse"];
   readonly reject: (error: unknown) => void;
   readonly bytes: number;
   readonly timeoutMs: number;
@@ -101,6 +106,8 @@ export interface StreamOwner {
 export class CallStream {
   readonly metadata: grpc.Metadata;
   hasOpened = false;
+  /** Nodes of 0.5.0 refuse them. */
+  takesWatches = true;
   /** It has ended because it had no calls. */
   wasIdle = false;
   /** When it opened or a call last succeeded, by `performance.now()`. */
@@ -136,6 +143,11 @@ export class CallStream {
     this.#call.startRead();
     this.#call.sendMessageWithContext({}, Buffer.alloc(0));
     this.#timer = setTimeout(() => this.retire(), OPEN_MS_MAX).unref();
+  }
+
+  /** Calls that wait for other clients leave half of the room to those that they may be waiting for. */
+  get takesWaitingCalls(): boolean {
+    return this.#awaited.size < CALLS_MAX / 2;
   }
 
   /** Whether it takes a request of this size now, behind `after` if that is given. */
@@ -181,6 +193,7 @@ export class CallStream {
         chain,
         isLast: true,
         resolve,
+        onEarlyResponse: attempt.onEarlyResponse,
         reject,
         bytes,
         timeoutMs,
@@ -274,7 +287,8 @@ export class CallStream {
       .then(() => this.#send());
   }
 
-  #onReply({ id, response, failure }: UnaryReply, now: number): void {
+  #onReply({ id, response, failure, hasMore }: UnaryReply, now: number): void {
+    if (hasMore) return this.#awaited.get(Number(id))?.onEarlyResponse?.(response as Buffer);
     const call = this.#take(Number(id));
     if (call) call.chain.repliedAt = now;
     if (response) this.succeededAt = now;

@@ -9,19 +9,24 @@
 import * as grpc from "@grpc/grpc-js";
 
 import { type Attempt, CallStream, IDLE_MS, type StreamOwner } from "./call-stream.js";
-import { Kv, Streams } from "./methods.js";
+import { Coordination, Kv, Streams } from "./methods.js";
 
+/** They may wait for other clients. */
+const WAITING = [Kv.watch, Kv.awaitTurn, Coordination.acquire, Streams.fetch, Streams.getJobStatus];
 /** Their requests and responses are usually small. */
 const METHODS = [
-  ...[Kv.get, Kv.put, Kv.delete, Kv.increment, Kv.txn, Kv.transact],
-  ...[Streams.publish, Streams.publishNamedJob, Streams.cancelNamedJob, Streams.fetch],
+  ...[Kv.get, Kv.range, Kv.put, Kv.delete, Kv.increment, Kv.txn, Kv.transact, Kv.leaderless],
+  ...[Coordination.grantLease, Coordination.revokeLease, Coordination.release, Coordination.proclaim],
+  ...[Streams.publish, Streams.publishNamedJob, Streams.cancelNamedJob, Streams.cancelJob, Streams.runJobNow],
+  ...WAITING,
 ];
 const PATHS = new Set(METHODS.map((it) => it.path));
+const WAITING_PATHS = new Set(WAITING.map((it) => it.path));
 /** So many calls without an idle time between them open a stream. */
 const CALLS_MIN = 4;
 /**
- * A node allows a connection 16 streams, and a fetch that waits keeps its retired stream open. While so many
- * retired streams are open, fetches go alone.
+ * A node allows a connection 16 streams, and a call that waits keeps its retired stream open. While so many
+ * retired streams are open, such calls go alone.
  */
 const RETIRED_MAX = 8;
 /** The pause after a stream has failed. It doubles while none can be opened. */
@@ -59,9 +64,10 @@ export class CallStreams {
   }
 
   /** Returns the stream, if it takes this call. */
-  streamFor({ path, metadata, isRepeat }: Attempt, bytes: number): CallStream | undefined {
-    if (isRepeat || !PATHS.has(path)) return undefined;
-    if (path === Streams.fetch.path && this.#retired.size >= RETIRED_MAX) return undefined;
+  streamFor({ path, metadata, isRepeat, isLarge }: Attempt, bytes: number): CallStream | undefined {
+    if (isRepeat || isLarge || !PATHS.has(path)) return undefined;
+    const isCrowded = this.#retired.size >= RETIRED_MAX || this.#stream?.takesWaitingCalls === false;
+    if (isCrowded && WAITING_PATHS.has(path)) return undefined;
     // A stream has the token with which it was opened.
     if (this.#stream?.metadata === metadata) return this.#stream.accepts(bytes) ? this.#stream : undefined;
     this.leave();

@@ -60,6 +60,10 @@ export interface RepeatOptions extends CallOptions {
   readEarlier?: (signal: AbortSignal | undefined) => Promise<unknown>;
   /** Selects temporary errors after which the call is not repeated. */
   endsAt?: (error: AtollError) => boolean;
+  /** Its response may be large, and would then delay the other calls of a stream. */
+  isLarge?: boolean;
+  /** Is called before each attempt other than the first. */
+  onRepeat?: () => unknown;
 }
 
 /** The request of a write that has a command id. */
@@ -71,6 +75,8 @@ export type Streamed = { heartbeat?: unknown };
 export interface StreamingOptions extends CallOptions {
   /** Sends the first requests of each attempt. */
   start: (call: StreamingCall) => void;
+  /** Returns the request, if the call has only one. A watch can then begin in the stream of calls. */
+  request?: () => Buffer;
   onBreak?: (error: AtollError) => void;
 }
 
@@ -173,16 +179,19 @@ export class Connection {
     const { signal } = options;
     let deadline = performance.now() + this.timeoutOf(options);
     let silenceMs = SILENCE_MS;
+    let request = method.path === Kv.watch.path ? options.request : undefined;
     let detour: Endpoint | undefined;
     for (let failures = 0; ; failures++) {
       const route = this.#route(signal, "no", detour);
       const { endpoint, metadata } = route;
       const timeoutMs = Math.min(silenceMs, Math.ceil(deadline - performance.now()));
-      const attempt = { path: method.path, metadata: metadata.clone(), timeoutMs, signal };
-      // A missing permission on one subject must not end the call for all subjects.
-      attempt.metadata.set("atoll-reads-denied", "1");
+      const attempt = { path: method.path, metadata, timeoutMs, signal };
+      // In the stream of calls, the timeout also covers the second response, which may be a heartbeat.
+      const shared = timeoutMs === SILENCE_MS && request ? endpoint.beginWatch(attempt, request()) : undefined;
+      request = undefined;
+      if (!shared) attempt.metadata = metadataOfStream(metadata);
       try {
-        for await (const encoded of endpoint.stream(attempt, options.start)) {
+        for await (const encoded of shared ?? endpoint.stream(attempt, options.start)) {
           const response = method.decode(encoded);
           if (response.heartbeat) {
             silenceMs = SILENCE_MS;
@@ -193,7 +202,7 @@ export class Connection {
           attempt.timeoutMs = silenceMs;
           yield response;
         }
-        return;
+        if (!shared) return;
       } catch (error) {
         signal?.throwIfAborted();
         if (!(error instanceof AtollError)) throw error;
@@ -274,7 +283,9 @@ export class Connection {
         Math.min(mayRunOn ? Math.max(attemptMs, ATTEMPT_MS_MAX) : attemptMs, deadline - sentAt),
       );
       const isRepeat = failures > 0 || options.isBeside;
-      const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal, after, isRepeat };
+      if (isRepeat) options.onRepeat?.();
+      const { isLarge } = options;
+      const attempt: Attempt = { path: method.path, metadata, timeoutMs, signal, after, isRepeat, isLarge };
       if (this.#cluster === undefined) attempt.onCluster = (id) => this.#stayWith(id);
       const answer = route.endpoint.call(attempt, encoded).then(method.decode);
       if (route.isDetour) answer.then(() => this.#follow(route), ignore);
@@ -467,6 +478,14 @@ function metadataFor(path: string, usual: Metadata, cluster: string | undefined)
   // The node then answers from its own copy of the catalog, also while it is cut off.
   const metadata = usual.clone();
   metadata.set("atoll-catalog-revision", "0");
+  return metadata;
+}
+
+function metadataOfStream(usual: Metadata): Metadata {
+  const metadata = usual.clone();
+  // A missing permission on one subject must not end the call for all subjects.
+  metadata.set("atoll-reads-denied", "1");
+  metadata.set("atoll-batches", "1");
   return metadata;
 }
 

@@ -3,9 +3,9 @@ import { checkServerIdentity } from "node:tls";
 
 import * as grpc from "@grpc/grpc-js";
 
-import type { Attempt } from "./call-stream.js";
+import type { Attempt, CallStream } from "./call-stream.js";
 import { CallStreams } from "./call-streams.js";
-import { AtollError, errorOfFailure, timedOut } from "./errors.js";
+import { AtollError, errorOfFailure, hasCode, timedOut } from "./errors.js";
 import { Failure } from "./generated/atoll/v1/atoll.js";
 import type { Settings } from "./settings.js";
 import { ignore, onAbort } from "./waiting.js";
@@ -89,6 +89,17 @@ export class Endpoint {
   call(attempt: Attempt, request: Buffer): Promise<Buffer> {
     const stream = attempt.after?.stream ?? this.#streams.streamFor(attempt, request.length);
     return stream ? stream.call(attempt, request) : this.#callAlone(attempt, request);
+  }
+
+  /** Yields up to two responses of a watch, if the stream of calls takes it. */
+  beginWatch(attempt: Attempt, request: Buffer): AsyncGenerator<Buffer> | undefined {
+    const stream = this.#streams.streamFor(attempt, request.length);
+    if (!stream?.takesWatches) return undefined;
+    const first = Promise.withResolvers<Buffer>();
+    attempt.onEarlyResponse = first.resolve;
+    const last = stream.call(attempt, request);
+    last.then(first.resolve, first.reject);
+    return responsesOf(stream, first.promise, last);
   }
 
   /** A call has failed or is slow. That is the fault of its shard if others have succeeded `since` it began. */
@@ -242,6 +253,17 @@ export class Endpoint {
       return AtollError.from({ code: "unreachable", message, retry: "now" });
     }
     return AtollError.from({ code: "indeterminate", message, happened: "maybe", retry: "now" });
+  }
+}
+
+async function* responsesOf(stream: CallStream, first: Promise<Buffer>, last: Promise<Buffer>): AsyncGenerator<Buffer> {
+  try {
+    yield await first;
+    yield await last;
+  } catch (error) {
+    if (!hasCode(error, "unsupported")) throw error;
+    // The watch goes on alone, which also brings back a refusal that has another cause.
+    stream.takesWatches = false;
   }
 }
 

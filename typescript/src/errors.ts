@@ -19,9 +19,7 @@ export class AtollError extends Error {
 
   constructor(failure: Failure) {
     super(failure.message);
-    Object.assign(this, failure, {
-      name: Object.entries(CLASSES).find(([, it]) => it === new.target)?.[0] ?? new.target.name,
-    });
+    Object.assign(this, failure, { name: NAMES.get(new.target) ?? new.target.name });
   }
 
   /** Returns an error of the subclass that belongs to the failure's code. */
@@ -66,6 +64,8 @@ const CLASSES = {
   UnavailableError,
   TimeoutError,
 };
+
+const NAMES = new Map<unknown, string>(Object.entries(CLASSES).map(([name, it]) => [it, name]));
 
 const SUBCLASSES: [typeof AtollError, string[]][] = [
   [InvalidArgumentError, ["invalid_argument", "too_large", "unsupported", "future_revision"]],
@@ -113,6 +113,16 @@ export function invalid(message: string): AtollError {
 /** @internal */
 export function timedOut(message: string, happened: "no" | "maybe" = "no"): AtollError {
   return AtollError.from({ code: "deadline_exceeded", message, happened, retry: "now" });
+}
+
+/** @internal For the signal of each resource that is closed. A stack trace would cost a tenth of a lock's time. */
+export function closedWithoutTrace(what: string): AtollError {
+  const limit = Error.stackTraceLimit;
+  // An assignment would throw under `--frozen-intrinsics`.
+  Reflect.set(Error, "stackTraceLimit", 0);
+  const error = closed(what);
+  Reflect.set(Error, "stackTraceLimit", limit);
+  return error;
 }
 
 /** @internal */

@@ -13,7 +13,7 @@ import {
 import { jsonBodies, type JsonStreamOptions, RAW_BODIES } from "./bodies.js";
 import type { CallOptions, Command, Connection, RepeatOptions } from "./connection.js";
 import { AtollError, hasCode } from "./errors.js";
-import type { Guard, KeyValue, LeaderlessWrite, RangeRequest } from "./generated/atoll/v1/atoll.js";
+import type { Guard, KeyValue, LeaderlessWrite } from "./generated/atoll/v1/atoll.js";
 import { type Increment, kindOf, sendIncrements } from "./increments.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
 import { type KeyCall, type KeyResult, sendLeaderless } from "./leaderless.js";
@@ -131,10 +131,11 @@ export class Keyspace {
   /** Reads the keys in order. In a strict keyspace, they all show the moment at which the iteration begins. */
   async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     checkOptions(options, ["limit", "descending", "maxAgeMs", ...CALL]);
-    const readPage = this.#copies && ((request: Fields<RangeRequest>) => this.#replicas.range(request, options));
+    const readPage = this.#copies && this.#replicas.range.bind(this.#replicas);
     for await (const page of pagesOf(this.#connection, this.name, spanOf(range), options, readPage)) {
       for (const kv of page.kvs) {
-        await yieldIfDue();
+        const pause = yieldIfDue();
+        if (pause) await pause;
         options.signal?.throwIfAborted();
         yield entryOf(kv);
       }

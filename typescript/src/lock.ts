@@ -2,15 +2,19 @@
 //
 // Each request for a lock has a lease of its own as its session. Revoking that lease releases the
 // lock or leaves the queue, and no delayed attempt can take the lock afterwards.
+//
+// If the lock was granted without any repeat, there is no such attempt. Its session is then kept for
+// the next lock, which saves the grant and the revoke.
 
 import { bytes, type Data, milliseconds } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { hasCode, invalid, timedOut, withOutcome } from "./errors.js";
+import { AtollError, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import { type AcquireResponse, type Guard, LockMode_Kind, type ObserveResponse } from "./generated/atoll/v1/atoll.js";
-import { Lease, type LeaseOptions } from "./lease.js";
+import { type Grant, isFresh, Lease, type LeaseOptions } from "./lease.js";
 import { Coordination } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
 import { Feed } from "./resource.js";
+import { SpareSessions } from "./spare-sessions.js";
 import type { Duration } from "./time.js";
 import { ignore, within } from "./waiting.js";
 
@@ -45,6 +49,11 @@ export class HeldLock extends Lease {
   /** @internal The token is 0 until the lock is granted. */
   readonly guard: Guard;
   readonly #claim: Claim;
+  /** An attempt to acquire the lock may still be on its way. */
+  #hasRepeated = false;
+  readonly #onRepeat = () => (this.#hasRepeated = true);
+  /** It is released, and its session may serve another lock. */
+  #isSpared = false;
 
   /** @internal */
   constructor(connection: Connection, claim: Claim) {
@@ -65,42 +74,94 @@ export class HeldLock extends Lease {
 
   /** @internal Leaves the token at 0 if the wait or the session ends. */
   async request(waitEnds: number, options: LockOptions): Promise<void> {
-    await this.grant(options);
-    const granted = await this.#waitForGrant(waitEnds, options);
+    let granted = await this.#trySpareSession(options);
+    if (!granted) {
+      await this.grant(options);
+      // However short the wait is, a free lock is granted.
+      if (waitEnds !== Infinity) granted = await this.#tryOnce(options);
+    }
+    if (!granted?.token) granted = await this.#waitForGrant(waitEnds);
     this.guard.token = granted?.token ?? 0n;
     // The token means nothing in a keyspace that takes the name later.
     this.guard.keyspaceId = granted?.keyspaceId ?? 0;
     if (this.token !== 0n) await this.confirm(options);
   }
 
+  /** @internal The cluster would accept the key, since the session has not ended. */
+  override checkOpen(): void {
+    if (!this.#isSpared) return;
+    const message = `lease ${this.granted?.id} has ended with the release of its lock`;
+    throw AtollError.from({ code: "not_found", cause: "lease_not_found", message });
+  }
+
   /** @internal A rate quota may delay the end of the lease, but not a release. */
   protected override async finish(): Promise<void> {
     if (this.token === 0n) return super.finish();
-    const release = this.connection.poll(Coordination.release, { ...this.guard, session: this.id }, {});
+    const session = this.granted as Grant;
+    const { keyspace, lock, token } = this.guard;
+    const release = this.connection.poll(Coordination.release, { keyspace, lock, token, session: session.id }, {});
+    // A session that is due for its first renewal ends. So the next lock can count its TTL from the grant.
+    if (isFresh(session) && !this.#hasRepeated && !this.isShown) return this.#spare(session, release);
     const [revoked, released] = await Promise.allSettled([super.finish(), release]);
     if (revoked.status === "rejected" && released.status === "rejected") throw revoked.reason;
   }
 
-  async #waitForGrant(waitEnds: number, { timeoutMs }: CallOptions): Promise<AcquireResponse | undefined> {
-    const { connection, signal } = this;
-    const mode = { kind: this.#claim.shared ? LockMode_Kind.SHARED : LockMode_Kind.EXCLUSIVE };
-    const request = { ...this.#claim, mode, session: this.id, request: 1n };
-    if (waitEnds !== Infinity) {
-      // However short the wait is, a free lock is granted.
-      const response = await connection.write(Coordination.acquire, request, { signal, timeoutMs });
-      if (response.token !== 0n) return response;
+  async #spare(session: Grant, release: Promise<unknown>): Promise<void> {
+    this.#isSpared = true;
+    try {
+      await release;
+    } catch (error) {
+      // After a timeout, the session ends with its TTL.
+      if (!isRefusal(error)) throw error;
+      return super.finish();
     }
+    SpareSessions.of(this.connection).keep(session);
+  }
+
+  /** It does not wait, so that an outage ends it as it would end the grant of a new session. */
+  async #trySpareSession(options: LockOptions): Promise<AcquireResponse | undefined> {
+    const spares = SpareSessions.of(this.connection);
+    const spare = spares.take(this.termsOf(options));
+    if (!spare) return undefined;
+    spare.lastRequest++;
+    this.granted = spare;
+    try {
+      const response = await this.#tryOnce(options);
+      this.keepAlive(spare);
+      return response;
+    } catch (error) {
+      if (!isRefusal(error) || this.isStopped) throw error;
+      this.granted = undefined;
+      spares.onRefusal(spare);
+      return undefined;
+    }
+  }
+
+  #tryOnce({ timeoutMs }: CallOptions): Promise<AcquireResponse> {
+    const options = { signal: this.stopped, timeoutMs, onRepeat: this.#onRepeat };
+    return this.connection.write(Coordination.acquire, this.#requestOf({ waitForever: false }), options);
+  }
+
+  async #waitForGrant(waitEnds: number): Promise<AcquireResponse | undefined> {
+    const request = this.#requestOf({ waitForever: true });
     const attemptMs = Math.min(Math.max(this.intervalMs, WAIT_ATTEMPT_MS_MIN), WAIT_ATTEMPT_MS_MAX);
     for (let leftMs; (leftMs = waitEnds - performance.now()) > 0;) {
       try {
-        const options = { signal, attemptMs, timeoutMs: leftMs, waits: true };
-        const waiting = { ...request, waitForever: true };
-        return await connection.poll(Coordination.acquire, waiting, options);
+        const options = { signal: this.stopped, attemptMs, timeoutMs: leftMs, waits: true, onRepeat: this.#onRepeat };
+        return await this.connection.poll(Coordination.acquire, request, options);
       } catch (error) {
         if (!hasCode(error, "deadline_exceeded")) throw error;
+        this.#onRepeat();
       }
     }
     return undefined;
+  }
+
+  #requestOf({ waitForever }: { waitForever: boolean }) {
+    const { keyspace, lock, value, shared } = this.#claim;
+    const { id: session, lastRequest: request } = this.granted as Grant;
+    const mode = { kind: shared ? LockMode_Kind.SHARED : LockMode_Kind.EXCLUSIVE };
+    return { keyspace, lock, value, mode, session, request, waitForever };
   }
 }
 
@@ -111,7 +172,7 @@ export class Leader extends HeldLock {
   /** Changes the value that observers see. */
   async proclaim(value: Data, options?: CallOptions): Promise<void> {
     checkOptions(options);
-    const request = { ...this.guard, session: this.id, value: bytes(value) };
+    const request = { ...this.guard, session: this.granted?.id, value: bytes(value) };
     await this.connection.command(Coordination.proclaim, request, options);
   }
 }
@@ -196,7 +257,7 @@ export async function acquire<Held extends HeldLock>(
       options.signal?.throwIfAborted();
       // If the session has expired, as in a paused process, the request joins the queue again.
       // If the keyspace is gone instead, the next session is not granted.
-      if (held.id === 0n || !hasCode(error, "not_found")) throw withOutcome(error, "no");
+      if (!held.granted || !hasCode(error, "not_found")) throw withOutcome(error, "no");
     }
     await within(held.close(), isLimited ? LEAVE_MS_MAX : Infinity).catch(ignore);
     if (performance.now() >= waitEnds) {
@@ -210,4 +271,8 @@ export function guardOf(held: HeldLock): Guard {
   const guard = (held as Partial<HeldLock> | undefined)?.guard;
   if (!guard) throw invalid("a guard needs the awaited result of lock or campaign");
   return guard;
+}
+
+function isRefusal(error: unknown): boolean {
+  return error instanceof AtollError && error.retry === "never";
 }

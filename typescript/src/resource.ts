@@ -1,6 +1,6 @@
 import type { CallOptions, Connection, Streamed } from "./connection.js";
 import { HEARTBEAT_MS } from "./endpoint.js";
-import { closed, hasCode } from "./errors.js";
+import { closedWithoutTrace, hasCode } from "./errors.js";
 import type { Fields, Method } from "./methods.js";
 import { ignore, onAbort, yieldIfDue } from "./waiting.js";
 
@@ -24,6 +24,11 @@ export abstract class Resource implements AsyncDisposable {
     this.#stopListening = onAbort(signal, () => this.fail(signal?.reason));
   }
 
+  /** @internal */
+  get isStopped(): boolean {
+    return this.stopped.aborted;
+  }
+
   /** Further calls return the result of the first. */
   close(): Promise<void> {
     if (this.#closing) return this.#closing;
@@ -32,7 +37,7 @@ export abstract class Resource implements AsyncDisposable {
       .then(() => this.finish?.())
       .finally(() => this.connection.resources.delete(this));
     this.#stopListening();
-    this.stop(closed(this.kind));
+    this.stop(closedWithoutTrace(this.kind));
     return this.#closing;
   }
 
@@ -71,7 +76,8 @@ export abstract class Feed<T> extends Resource implements AsyncIterableIterator<
   #items: AsyncIterator<T, void> | undefined;
 
   async next(): Promise<IteratorResult<T, undefined>> {
-    await yieldIfDue();
+    const pause = yieldIfDue();
+    if (pause) await pause;
     try {
       this.stopped.throwIfAborted();
       const next = await (this.#items ??= this.items()).next();
@@ -99,10 +105,12 @@ export abstract class Feed<T> extends Resource implements AsyncIterableIterator<
     options: CallOptions,
     request: () => Fields<Q> & object,
   ) {
+    const encode = () => method.encode(Object.assign({ heartbeatMs: HEARTBEAT_MS }, request()));
     return this.connection.stream(method, {
       timeoutMs: options.timeoutMs,
       signal: this.stopped,
-      start: (call) => call.end(method.encode(Object.assign({ heartbeatMs: HEARTBEAT_MS }, request()))),
+      request: encode,
+      start: (call) => call.end(encode()),
     });
   }
 

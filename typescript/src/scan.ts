@@ -1,8 +1,11 @@
 import { bytes, integer, milliseconds, rangeOf, type Span } from "./arguments.js";
-import type { CallOptions, Connection } from "./connection.js";
+import type { CallOptions, Connection, RepeatOptions } from "./connection.js";
 import { Consistency, type KeyValue, type RangeRequest, type RangeResponse } from "./generated/atoll/v1/atoll.js";
 import { type Fields, Kv } from "./methods.js";
 import type { Duration } from "./time.js";
+
+/** The first page travels in the stream of calls, where a large one would delay the other calls. */
+const FIRST_PAGE_BYTES = 256n << 10n;
 
 /** The timeout applies to each page. */
 export interface ScanOptions extends CallOptions {
@@ -18,14 +21,16 @@ export interface Page extends Span {
   revision: bigint;
 }
 
+export type ReadPage = (request: Fields<RangeRequest>, options: RepeatOptions) => Promise<RangeResponse>;
+
 export async function* pagesOf(
   connection: Connection,
   keyspace: string,
   span: Span,
   options: ScanOptions,
-  readPage: (request: Fields<RangeRequest>) => Promise<RangeResponse> = (it) => connection.read(Kv.range, it, options),
+  readPage: ReadPage = (request, limits) => connection.read(Kv.range, request, limits),
 ): AsyncGenerator<Page> {
-  const { descending } = options;
+  const { descending, signal, timeoutMs } = options;
   let limit = integer("limit", options.limit);
   const maxStalenessMs = milliseconds("maxAgeMs", options.maxAgeMs, 1);
   const consistency = maxStalenessMs === undefined ? undefined : Consistency.STALE;
@@ -33,7 +38,10 @@ export async function* pagesOf(
   let rest = span;
   let snapshot: Buffer | undefined;
   while (limit !== 0n && (!rest.end || rest.start.compare(rest.end) < 0)) {
-    const page = await readPage({ ...fields, ...rangeOf(rest), limit, snapshot });
+    const isLarge = rest !== span;
+    const maxBytes = isLarge ? undefined : FIRST_PAGE_BYTES;
+    const request = Object.assign({ limit, snapshot, maxBytes }, fields, rangeOf(rest));
+    const page = await readPage(request, { signal, timeoutMs, isLarge });
     const { kvs, revision, next } = page;
     snapshot = page.snapshot;
     if (limit !== undefined) limit -= BigInt(kvs.length);

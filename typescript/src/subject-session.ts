@@ -1,24 +1,35 @@
 import { randomBytes } from "node:crypto";
 
+import { BinaryReader, BinaryWriter } from "@bufbuild/protobuf/wire";
+
 import { bytes, type Data } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, invalid, timedOut, withOutcome } from "./errors.js";
-import type * as wire from "./generated/atoll/v1/subjects.js";
+import * as wire from "./generated/atoll/v1/subjects.js";
 import { type Fields, Subjects } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
 import { Resource } from "./resource.js";
 import type { SendOptions, Subscription } from "./subjects.js";
-import { Condition, ignore, Semaphore, within, yieldIfDue } from "./waiting.js";
+import { Condition, endOfTurn, ignore, Semaphore, within, yieldIfDue } from "./waiting.js";
 
 const INBOX_SUBSCRIPTION = 1n;
 const SUBJECT_BYTES_MAX = 1024;
 const MESSAGE_BYTES_MAX = 1 << 20;
+/** A batch is sent when it has this size. A larger frame is sent alone. */
+const BATCH_BYTES = 32 << 10;
 
 type Frame = Fields<wire.SubjectsRequest>;
 type Answer = wire.SubjectsResponse_Message | "flushed" | AtollError;
 
-/** The call `Subjects.Open` that carries all of a client's subjects. It reopens when it breaks. */
+/** `Subjects.Open`, with the frames of each response. */
+const OPEN = { ...Subjects.open, decode: framesOf };
+
+/**
+ * The call `Subjects.Open` that carries all of a client's subjects. It reopens when it breaks.
+ *
+ * grpc-js makes a system call for each message, so the frames of one turn of the event loop share a batch.
+ */
 export class SubjectSession extends Resource {
   /** @internal */
   protected override readonly kind = "subject session";
@@ -31,6 +42,8 @@ export class SubjectSession extends Resource {
   readonly #changed = new Condition();
   readonly #ender = new AbortController();
   #call: StreamingCall | undefined;
+  /** The frames that wait for the end of the turn. Nodes of 0.5.0 take no batches, and it is undefined for them. */
+  #batch: { frames: BinaryWriter; bytes: number } | undefined;
   /** The subscriptions with which the call was opened. */
   #reopened: Subscription[] = [];
   /** Whether the node has answered on this call, and so has its subscriptions. */
@@ -83,7 +96,7 @@ export class SubjectSession extends Resource {
 
   async request(subject: string, body: Data, options: SendOptions): Promise<wire.SubjectsResponse_Message> {
     const reply = `${this.#inbox}.${this.nextNumber()}`;
-    const publish = { ...frameOf(subject, body, options), reply };
+    const publish = Object.assign(frameOf(subject, body, options), { reply });
     return (await this.#exchange(reply, { publish }, options)) as wire.SubjectsResponse_Message;
   }
 
@@ -136,7 +149,23 @@ export class SubjectSession extends Resource {
 
   /** Drops the frame if there is no call. */
   #sendNow(frame: Frame): void {
-    this.#call?.write(Subjects.open.encode(frame));
+    const encoded = Subjects.open.encode(frame);
+    const batch = this.#batch;
+    if (!batch || encoded.length > BATCH_BYTES) {
+      this.#sendBatch();
+      this.#call?.write(encoded);
+      return;
+    }
+    if (batch.bytes === 0) void endOfTurn().then(() => this.#sendBatch());
+    batch.frames.bytes(encoded);
+    batch.bytes += encoded.length;
+    if (batch.bytes >= BATCH_BYTES) this.#sendBatch();
+  }
+
+  #sendBatch(): void {
+    if (!this.#batch?.bytes) return;
+    this.#batch.bytes = 0;
+    this.#call?.write(Subjects.open.encode({ batch: this.#batch.frames.finish() as Buffer }));
   }
 
   async #exchange(key: string | bigint, frame: Frame, options: CallOptions): Promise<Answer> {
@@ -160,7 +189,7 @@ export class SubjectSession extends Resource {
   }
 
   async #run(): Promise<void> {
-    const responses = this.connection.stream(Subjects.open, {
+    const responses = this.connection.stream(OPEN, {
       timeoutMs: Infinity,
       signal: this.#ender.signal,
       start: (call) => {
@@ -174,12 +203,15 @@ export class SubjectSession extends Resource {
       },
       onBreak: (error) => {
         this.#recordLoss();
-        this.#call = undefined;
+        this.#call = this.#batch = undefined;
         this.#isReady = false;
         this.#awaited.forEach((answer) => answer(withOutcome(error, "maybe")));
       },
     });
-    for await (const response of responses) this.#handle(response);
+    for await (const { frames, isBatch } of responses) {
+      if (isBatch) this.#batch ??= { frames: new BinaryWriter(), bytes: 0 };
+      for (const frame of frames) this.#handle(frame);
+    }
     throw AtollError.from({ code: "indeterminate", message: "the node has ended the subscriptions" });
   }
 
@@ -208,6 +240,15 @@ export class SubjectSession extends Resource {
       else this.#denial = error;
     }
   }
+}
+
+function framesOf(encoded: Buffer) {
+  const response = Subjects.open.decode(encoded);
+  const isBatch = response.batch.length > 0;
+  const frames = isBatch ? [] : [response];
+  const reader = new BinaryReader(response.batch);
+  while (reader.pos < reader.len) frames.push(wire.SubjectsResponse.decode(reader, reader.uint32()));
+  return { frames, isBatch, heartbeat: frames.some((it) => it.heartbeat) };
 }
 
 /** An invalid frame would end the call, so subjects, headers and sizes are checked before they are sent. */

@@ -1,8 +1,16 @@
 import { bytes, type Data, isData, type KeyRange, rangeOf, spanOf } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { Event_Kind, type WatchResponse } from "./generated/atoll/v1/atoll.js";
-import { Kv } from "./methods.js";
+import { Event_Kind, type WatchRequest, type WatchResponse } from "./generated/atoll/v1/atoll.js";
+import { type Fields, Kv } from "./methods.js";
 import { Feed } from "./resource.js";
+import { ignore } from "./waiting.js";
+
+/**
+ * A watch may get two responses in the stream of calls. Asking for the third opens a call of its own. That
+ * happens after this time at the latest, so that the node keeps the events of a watch that is read late.
+ */
+const OWN_CALL_MS = 100;
+const OWN_CALL_RESPONSE = 3;
 
 /** The timeout applies to the start. The signal ends the watch at any time. */
 export interface WatchOptions extends CallOptions {
@@ -19,6 +27,10 @@ export class Watch extends Feed<WatchEvent> {
   /** @internal */
   protected override readonly kind = "watch";
   readonly #responses: AsyncGenerator<WatchResponse, void>;
+  /** The responses that were asked for before the program needed them. */
+  readonly #ahead: Promise<IteratorResult<WatchResponse, void>>[] = [];
+  #asked = 0;
+  #timer: NodeJS.Timeout | undefined;
   #position: string;
 
   /** @internal */
@@ -27,13 +39,14 @@ export class Watch extends Feed<WatchEvent> {
     const position = bytes(options.position ?? "").toString();
     super(connection, options.signal);
     this.#position = position;
-    this.#responses = this.follow(Kv.watch, options, () => ({ keyspace, ...range, position: this.#position }));
+    this.#responses = this.#receive({ keyspace, ...range, position }, options);
   }
 
   /** @internal Waits for the first response, which has no events. */
   async start(): Promise<void> {
-    const { value } = await this.#responses.next();
+    const { value } = await this.#ask();
     if (value) this.#position = value.position;
+    if (!this.isStopped) this.#timer = setTimeout(() => this.#readAhead(), OWN_CALL_MS);
   }
 
   /**
@@ -46,7 +59,10 @@ export class Watch extends Feed<WatchEvent> {
 
   /** @internal */
   protected async *items(): AsyncGenerator<WatchEvent, void> {
-    for await (const { events, position } of this.#responses) {
+    for (;;) {
+      const { done, value: response } = await (this.#ahead.shift() ?? this.#ask());
+      if (done) return;
+      const { events, position } = response;
       for (const [index, { kind, kv }] of events.entries()) {
         if (index === events.length - 1) this.#position = position;
         if (!kv) continue;
@@ -55,6 +71,33 @@ export class Watch extends Feed<WatchEvent> {
         else yield { type: "delete", key, value: undefined, revision };
       }
       this.#position = position;
+    }
+  }
+
+  /** @internal */
+  protected override finish(): void {
+    clearTimeout(this.#timer);
+  }
+
+  /** Each call continues after the last response, which the program may not have read yet. */
+  async *#receive(request: Fields<WatchRequest>, options: CallOptions): AsyncGenerator<WatchResponse, void> {
+    for await (const response of this.follow(Kv.watch, options, () => request)) {
+      request.position = response.position;
+      yield response;
+    }
+  }
+
+  #ask(): Promise<IteratorResult<WatchResponse, void>> {
+    this.#asked++;
+    return this.#responses.next();
+  }
+
+  #readAhead(): void {
+    while (this.#asked < OWN_CALL_RESPONSE) {
+      const response = this.#ask();
+      // The program gets the error when it reads on.
+      response.catch(ignore);
+      this.#ahead.push(response);
     }
   }
 }

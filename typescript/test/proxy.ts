@@ -23,6 +23,8 @@ export class Proxy implements Disposable {
   readonly buffered = new Set<string>();
   /** The methods that it answers itself, each with an encoded message. */
   readonly answers = new Map<string, Uint8Array>();
+  /** The headers of requests that it leaves out, so that the node seems not to know them. */
+  readonly hiddenHeaders = new Set<string>();
   /** How often each method was called. */
   readonly counts = new Map<string, number>();
   /** Decides for each call whether the proxy answers as a node that finds no leader. */
@@ -94,6 +96,7 @@ export class Proxy implements Disposable {
       return;
     }
     if (method === "Calls/Open") this.openStreams.add(caller.on("close", () => this.openStreams.delete(caller)));
+    for (const name of this.hiddenHeaders) headers[name] = undefined;
     const node = this.#node.request(headers).on("error", () => undefined);
     let bytes = 0;
     caller.on("data", (data) => {

@@ -11,7 +11,13 @@ import { after, test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { connect, PermissionDeniedError } from "atoll-client";
 
-import { GetRequest, LoginRequest, LoginResponse, PutRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import {
+  GetRequest,
+  LoginRequest,
+  LoginResponse,
+  PutRequest,
+  WatchRequest,
+} from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { ATOLL, freeAddress, next, PATIENCE_MS, run, until } from "./cluster.ts";
 import { RawCalls } from "./raw-calls.ts";
 import { openStream } from "./round-trips.ts";
@@ -100,7 +106,7 @@ test("each call in a stream of calls has the permissions that its user has at th
   using anonymous = new RawCalls(endpoints, tls);
   const login = await anonymous.callAlone("Auth/Login", LoginRequest.encode({ user: "streamer", password }));
   using calls = new RawCalls(endpoints, { ca: tls.ca, token: LoginResponse.decode(login).token });
-  const others = ["Admin/DropKeyspace", "Jobs/List", "Kv/Watch", "Calls/Open", "Auth/Login"].map((method) => ({
+  const others = ["Admin/DropKeyspace", "Jobs/List", "Kv/Scan", "Calls/Open", "Auth/Login"].map((method) => ({
     method,
   }));
   assert.deepEqual(
@@ -111,7 +117,14 @@ test("each call in a stream of calls has the permissions that its user has at th
     await calls.outcomes([put("a/1"), put("b/1"), put("secret"), get("secret"), { method: "Streams/Fetch" }]),
     ["ok", "ok", "permission_denied", "permission_denied", "permission_denied"],
   );
+  const watch = (key: string) => ({
+    method: "Kv/Watch",
+    request: WatchRequest.encode(WatchRequest.create({ start: Buffer.from(key) })),
+  });
+  assert.deepEqual(await calls.outcomes([watch("b/1"), watch("secret")]), ["ok", "permission_denied"]);
   await asRoot("role revoke streamer --prefix b/");
+  // The watch ends with the permission.
+  await until(() => calls.replies.some((it) => it.id === 11n && it.failure?.codeName === "permission_denied"));
   await until(async () => (await calls.outcomes([get("b/1")]))[0] !== "ok");
   assert.deepEqual(await calls.outcomes([put("a/2"), put("b/2")]), ["ok", "permission_denied"]);
   await asRoot("user password streamer --new-password-file password");
