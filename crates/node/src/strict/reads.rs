@@ -438,14 +438,15 @@ impl Reads {
         self.read(caller, state_machine, timers, what, Duration::ZERO, turn);
     }
 
-    /// Lets a transaction wait or leave. Returns its key if it may read that at once.
-    fn meet_queue(
+    /// Lets a transaction read its key, wait for its turn, or leave the queue.
+    fn txn_get(
         &mut self,
         caller: PendingRequest,
         TxnGet { key, txn, step }: TxnGet,
         state_machine: &StateMachine,
+        timers: &mut Timers,
         turn: &mut TurnContext,
-    ) -> Option<Bytes> {
+    ) {
         if let QueueStep::Read { conflicted_at: Some(revision) } = step
             && key.len() as u64 <= turn.config.limits.state_machine.key_bytes_max
             && let Ok(kv) = state_machine.get(turn.engine.as_ref(), &key, None)
@@ -461,11 +462,14 @@ impl Reads {
                 self.queues.leave(&key, txn, turn);
                 turn.answer(caller, ResponseBody::Queued);
             }
-            _ if !self.queues.must_wait(&key, txn) => return Some(key),
+            _ if !self.queues.must_wait(&key, txn) => {
+                // It may still have to wait for an intent.
+                self.count += 1;
+                self.serve_one(caller, ReadOp::Get { key, at: None }, state_machine, timers, turn);
+            }
             QueueStep::Read { .. } => turn.answer(caller, ResponseBody::Queued),
             QueueStep::Wait { age } => self.queues.join(&key, caller, (txn, age), turn),
         }
-        None
     }
 
     /// Fails reads past their deadline.
@@ -586,20 +590,7 @@ impl Reads {
             ReadOp::Resume(revision) => (Ok(ResponseBody::Revision(revision)), 0),
             ReadOp::Refusal(reply) => (Ok(ResponseBody::Command(*reply)), 0),
             ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
-            ReadOp::TxnGet(get) => {
-                if let Some(key) = self.meet_queue(caller, get, state_machine, turn) {
-                    // It may still have to wait for an intent.
-                    self.count += 1;
-                    self.serve_one(
-                        caller,
-                        ReadOp::Get { key, at: None },
-                        state_machine,
-                        timers,
-                        turn,
-                    );
-                }
-                return;
-            }
+            ReadOp::TxnGet(get) => return self.txn_get(caller, get, state_machine, timers, turn),
             ReadOp::Stream(query) => {
                 return timers.deliveries.on_request(caller, query, state_machine, turn);
             }
