@@ -1,123 +1,158 @@
-"""Gets and puts beside the package etcd3 on etcd, and a scan into Arrow beside the Rust client's.
+"""The Python driver of `atoll-bench all`: `python -P benchmark.py HOST:PORT`.
 
-Needs `atoll` (or ATOLL_BIN), `etcd` and `cargo`, and: pip install pyarrow etcd3 'protobuf<3.21'
-Run it with `python -P`, so that the installed package is imported and not the sources next to this file.
+In crates/bench/src/all, driver.rs describes its input and output, and load.rs the operations.
 """
 
 import asyncio
-import contextlib
 import itertools
-import resource
-import socket
-import statistics
-import subprocess
-import tempfile
+import json
+import os
+import random
+import sys
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
-import etcd3  # type: ignore
-import pyarrow  # type: ignore
+import atoll.aio
 
-import atoll
+HANDLERS = 32
+JOIN_JOBS = 10
+SCAN_KEYS = 100
+TTL_SECONDS = 600  # of leases and outcomes
+POOL_BYTES = 1 << 16  # values begin at a random place of so many random bytes
+OWN_NAME = f"python-{os.getpid()}"
 
-KEYS = [f"key/{number:012}" for number in range(10_000)]
-VALUE = b"v" * 256
-SECONDS = 2
-REPEATS = 3
-
-
-@contextlib.contextmanager
-def etcd_leader() -> Iterator[int]:
-    """Starts three members, and yields the client port of their leader."""
-    with contextlib.ExitStack() as sockets:
-        ports = [sockets.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(6)]
-    urls = [f"http://127.0.0.1:{port}" for port in ports]
-    members = ",".join(f"m{at}={urls[3 + at]}" for at in range(3))
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as running:
-        for at in range(3):
-            command = ["etcd", f"--name=m{at}", f"--initial-cluster={members}"]
-            command += [f"--{flag}-client-urls={urls[at]}" for flag in ("listen", "advertise")]
-            command += [f"--{flag}-peer-urls={urls[3 + at]}" for flag in ("listen", "initial-advertise")]
-            member = running.enter_context(subprocess.Popen(command, cwd=folder, stderr=subprocess.DEVNULL))
-            running.callback(member.kill)
-        for _ in range(100):
-            time.sleep(0.3)
-            with contextlib.suppress(etcd3.exceptions.Etcd3Exception):
-                if leader := etcd3.client("127.0.0.1", ports[0], timeout=1).status().leader:
-                    break
-        yield ports[int(leader.name[1:])]
+numbers = itertools.count()
 
 
-def rate(call: Callable[[str], object], threads: int) -> float:
-    end = time.monotonic() + SECONDS
-
-    def repeat(thread: int) -> int:
-        keys = itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(KEYS[thread::threads]))
-        return sum(1 for _ in map(call, keys))
-
-    with ThreadPoolExecutor(threads) as pool:
-        return sum(pool.map(repeat, range(threads))) / SECONDS
+@dataclass
+class Load:
+    operation: str
+    callers: int
+    keys: int
+    value_bytes: int
+    seconds: float
 
 
-async def asyncio_rate(endpoints: list[str], is_put: bool, tasks: int) -> float:
-    async with atoll.aio.connect(endpoints) as db:
-        keyspace, end = db.keyspace(), time.monotonic() + SECONDS
+class Operations:
+    """Each public method is the operation of its name."""
 
-        async def repeat(task: int) -> int:
-            keys, count = itertools.cycle(KEYS[task::tasks]), 0
-            while time.monotonic() < end:
-                await (keyspace.put(next(keys), VALUE) if is_put else keyspace.get(next(keys)))
-                count += 1
-            return count
+    def __init__(self, db: atoll.aio.Client, load: Load) -> None:
+        self._db = db
+        self._load = load
+        self._keys = db.keyspace()
+        self._split = db.keyspace("split")
+        self._events = self._keys.stream("events")
+        self._jobs = self._keys.stream(OWN_NAME)
+        self._pool = random.randbytes(POOL_BYTES + load.value_bytes)
 
-        return sum(await asyncio.gather(*map(repeat, range(tasks)))) / SECONDS
+    async def put(self) -> None:
+        await self._keys.put(self._any_key(), self._any_value())
+
+    async def get(self) -> None:
+        assert await self._keys.get(self._any_key()) is not None
+
+    async def scan(self) -> None:
+        prefix = f"k{random.randrange(self._load.keys // SCAN_KEYS):013}"
+        assert len([pair async for pair in self._keys.scan(prefix)]) == SCAN_KEYS
+
+    async def watch(self) -> None:
+        key = new_name()
+        async with self._keys.watch(key) as events:
+            await self._keys.put(key, self._any_value())
+            await anext(events)
+
+    async def lease(self) -> None:
+        async with self._keys.lease(TTL_SECONDS):
+            pass
+
+    async def lock(self) -> None:
+        async with self._keys.lock(new_name()):
+            pass
+
+    async def update(self) -> None:
+        await self._update(self._keys, [self._any_key()])
+
+    async def update_two_shards(self) -> None:
+        key = self._any_key()
+        await self._update(self._split, [f"a{key}", f"z{key}"])
+
+    async def request(self) -> None:
+        await self._db.request(OWN_NAME, self._any_value())
+
+    async def publish(self) -> None:
+        await self._events.publish(self._any_value())
+
+    async def outcome(self) -> None:
+        name = new_name()
+        await self._jobs.publish_job(self._any_value(), name=name, keep=TTL_SECONDS)
+        await self._jobs.job_result(name)
+
+    async def join(self) -> None:
+        name = new_name()
+        body = self._any_value()
+        await self._jobs.publish_join(name, [body] * JOIN_JOBS, self._jobs, body, keep=TTL_SECONDS)
+        await self._jobs.job_result(name)
+
+    async def _update(self, keyspace: atoll.aio.Keyspace, keys: list[str]) -> None:
+        async def read_and_write(tx: atoll.aio.Transaction) -> None:
+            for key in keys:
+                await tx.get(keyspace, key)
+                tx.put(keyspace, key, self._any_value())
+
+        return await self._db.transaction(read_and_write)
+
+    def _any_key(self) -> str:
+        return f"k{random.randrange(self._load.keys):015}"
+
+    def _any_value(self) -> bytes:
+        start = random.randrange(POOL_BYTES)
+        return self._pool[start : start + self._load.value_bytes]
 
 
-def calls(cluster: atoll.DevCluster) -> None:
-    ours = cluster.connect().keyspace()
-    with etcd_leader() as port:
-        theirs = etcd3.client("127.0.0.1", port)
-        for key in KEYS:
-            ours.put(key, VALUE)
-            theirs.put(key, VALUE)
-        pairs: dict[str, list[Callable[[str], object]]] = {
-            "gets": [ours.get, theirs.get],
-            "puts": [lambda key: ours.put(key, VALUE), lambda key: theirs.put(key, VALUE)],
-        }
-        for (name, pair), threads in itertools.product(pairs.items(), (1, 16)):
-            runs = [[rate(call, threads) for call in pair] for _ in range(REPEATS)]
-            mine, peer = sorted(runs, key=lambda run: run[0] / run[1])[REPEATS // 2]
-            print(f"{name}, {threads} threads: {mine:.0f}/s, etcd3 {peer:.0f}/s: {mine / peer:.1f} times")
-    for name in pairs:
-        rates = [asyncio.run(asyncio_rate(cluster.endpoints, name == "puts", 64)) for _ in range(REPEATS)]
-        print(f"{name}, 64 tasks: {statistics.median(rates):.0f}/s")
+def new_name() -> str:
+    """No name is the prefix of another, so a watch of it sees one key."""
+    return f"{OWN_NAME}/{next(numbers):09}"
 
 
-def scans(cluster: atoll.DevCluster) -> None:
-    db, written = cluster.connect(), 0
-    manifest = Path(__file__).with_name("Cargo.toml")
-    rust = ["cargo", "run", "--quiet", "--release", f"--manifest-path={manifest}", "--example=scan", "--"]
+async def repeat(call: Callable[[], Awaitable[None]], load: Load) -> dict[str, float]:
+    print("begin", flush=True)
+    began = time.monotonic()
+    cpu_before = time.process_time()
 
-    def arrow() -> float:
-        with db.snapshot("default") as snapshot:
-            start = time.monotonic()
-            batches = pyarrow.RecordBatchReader.from_stream(snapshot.scan("default", "scan/"))
-            assert sum(batch.num_rows for batch in batches) == written
-            return time.monotonic() - start
+    async def caller() -> int:
+        calls = 0
+        while time.monotonic() - began < load.seconds:
+            await call()
+            calls += 1
+        return calls
 
-    for size in (250_000, 2_000_000):
-        while written < size:
-            db.keyspace().put_many((f"scan/{number:011}", VALUE) for number in range(written, written + 10_000))
-            written += 10_000
-        runs = [(arrow(), float(subprocess.check_output(rust + cluster.endpoints))) for _ in range(REPEATS)]
-        mine, peer = sorted(runs, key=lambda run: run[0] / run[1])[REPEATS // 2]
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
-        print(f"scan of {size} keys: {size / mine:.0f}/s, Rust {size / peer:.0f}/s: {peer / mine:.0%}; peak {peak} MiB")
+    calls = sum(await asyncio.gather(*(caller() for _ in range(load.callers))))
+    return {"calls": calls, "seconds": time.monotonic() - began, "cpu_seconds": time.process_time() - cpu_before}
+
+
+async def respond(db: atoll.aio.Client, requests: atoll.aio.Subscription) -> None:
+    async for request in requests:
+        assert request.reply
+        await db.publish(request.reply, b"")
+
+
+async def do_nothing(_: atoll.aio.RunningJob) -> None:
+    pass
+
+
+async def main(address: str) -> None:
+    async with atoll.aio.connect(address) as db:
+        jobs = db.keyspace().stream(OWN_NAME)
+        await jobs.create(work=True)
+        async with jobs.work(do_nothing, concurrency=HANDLERS), db.subscribe(OWN_NAME) as requests:
+            responder = asyncio.create_task(respond(db, requests))
+            while line := await asyncio.to_thread(sys.stdin.readline):
+                load = Load(**json.loads(line))
+                totals = await repeat(getattr(Operations(db, load), load.operation), load)
+                print(json.dumps(totals), flush=True)
+            responder.cancel()
 
 
 if __name__ == "__main__":
-    with atoll.dev(nodes=3) as running:
-        calls(running)
-        scans(running)
+    asyncio.run(main(sys.argv[1]))

@@ -6,7 +6,7 @@ export default defineConfig(
   { ignores: ["dist", "src/generated"] },
   js.configs.recommended,
   {
-    files: ["test/**/*.ts", "benchmark*.ts"],
+    files: ["test/**/*.ts", "benchmark.ts"],
     extends: [typescript.configs.strict],
     // `await using` needs a name.
     rules: { "@typescript-eslint/no-unused-vars": ["error", { ignoreUsingDeclarations: true }] },

@@ -20,8 +20,8 @@ pub(crate) struct PlanArgs {
     /// Operations to measure.
     #[arg(long, global = true, value_delimiter = ',', default_value = "put,get,range")]
     operations: Vec<load::Operation>,
-    /// Seconds that one cell of the table is measured.
-    #[arg(long, global = true, default_value_t = 5.0)]
+    /// Seconds that one cell of the table is measured; with `all`, each of its five runs.
+    #[arg(long, global = true, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// Seconds of load before the measurement begins.
     #[arg(long, global = true, default_value_t = 1.0)]
@@ -29,8 +29,8 @@ pub(crate) struct PlanArgs {
     /// Seconds without load after the servers' restart, for their work at startup.
     #[arg(long, global = true, default_value_t = 0)]
     pub(crate) settle: u64,
-    /// Keys to load first; keys have 16 bytes.
-    #[arg(long, global = true, default_value_t = 100_000)]
+    /// Keys to load first; with `all`, those of the table `many-keys`. Keys have 16 bytes.
+    #[arg(long, global = true, default_value_t = 1_000_000)]
     pub(crate) keys: u64,
     /// Bytes of a value.
     #[arg(long, global = true, default_value_t = 256)]
@@ -61,10 +61,6 @@ impl PlanArgs {
     pub(crate) fn cells(&self) -> Vec<(load::Operation, usize)> {
         let of = |operation| self.clients.iter().map(move |clients| (operation, *clients));
         self.operations.iter().copied().flat_map(of).collect()
-    }
-
-    pub(crate) fn with_keys(&self, keys: u64) -> Self {
-        Self { keys, ..self.clone() }
     }
 
     pub(crate) fn seconds(&self) -> Duration {

@@ -213,7 +213,7 @@ fn addresses(ports: &[u16]) -> Vec<String> {
     ports.iter().map(|port| format!("127.0.0.1:{port}")).collect()
 }
 
-async fn connect(ports: &[u16]) -> Result<Client> {
+pub(crate) async fn connect(ports: &[u16]) -> Result<Client> {
     let client = atoll_client::Client::connect(addresses(ports)).await?;
     Ok(Client { keyspace: client.keyspace(KEYSPACE) })
 }

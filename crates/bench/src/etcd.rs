@@ -28,7 +28,7 @@ const LEASE_TTL_S: i64 = 600;
 pub(crate) struct Etcd {
     binary: PathBuf,
     version: String,
-    pub(crate) client_ports: Vec<u16>,
+    client_ports: Vec<u16>,
     peer_ports: Vec<u16>,
     servers: Vec<Server>,
 }
@@ -286,7 +286,7 @@ fn put_op(pair: (Bytes, Bytes)) -> proto::RequestOp {
 }
 
 /// Makes a transaction write a key if that has not changed since `revision`, and else read it.
-pub(crate) fn add_swap(txn: &mut proto::TxnRequest, key: Bytes, revision: i64, value: Bytes) {
+fn add_swap(txn: &mut proto::TxnRequest, key: Bytes, revision: i64, value: Bytes) {
     txn.compare.push(proto::Compare {
         result: proto::compare::CompareResult::Equal as i32,
         target: proto::compare::CompareTarget::Mod as i32,

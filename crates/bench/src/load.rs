@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -11,16 +12,19 @@ use atoll_base::Rng;
 use clap::ValueEnum as _;
 use tokio::task::LocalSet;
 
+use crate::arguments::PlanArgs;
 use crate::fanout;
 use crate::seen::{Pace, Samples, Window};
-use crate::target::{Client, Streams};
+use crate::target::{Client, Streams, Target};
 use crate::workload::{RANGE_KEYS, Workload};
 use crate::ycsb::{Mix, Request};
 
 /// How long to wait for the last response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keys per batch of the initial load; etcd allows 128 in one transaction.
-const FILL_BATCH: u64 = 100;
+const FILL_BATCH: usize = 100;
+/// Large values get smaller batches, because etcd allows 1.5 MiB in one request.
+const FILL_BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// What the clients do.
 #[derive(
@@ -233,12 +237,26 @@ impl<C: Client> Loop<C> {
     }
 }
 
+/// Starts a cluster with its data in `folder`, and writes the keys of the workload.
+pub(crate) async fn start_filled(
+    target: &mut impl Target,
+    folder: &Path,
+    workload: &Workload,
+    plan: &PlanArgs,
+) -> Result<()> {
+    target.start(folder).await?;
+    let connections = target.connect(plan.connections, plan.route).await?;
+    let filled = fill(&connections, workload.keys, workload).await;
+    filled.with_context(|| format!("cannot fill {}", target.name()))
+}
+
 /// Writes every key once, in batches, a few of them at a time.
 pub(crate) async fn fill<C: Client>(
     connections: &[C],
     keys: u64,
     workload: &Workload,
 ) -> Result<()> {
+    let batch = (FILL_BATCH_BYTES_MAX / workload.value_bytes.max(1)).clamp(1, FILL_BATCH) as u64;
     let next = Rc::new(Cell::new(0));
     let local = LocalSet::new();
     let tasks: Vec<_> = (0_u64..)
@@ -249,7 +267,7 @@ pub(crate) async fn fill<C: Client>(
             local.spawn_local(async move {
                 while next.get() < keys {
                     let first = next.get();
-                    let end = keys.min(first + FILL_BATCH);
+                    let end = keys.min(first + batch);
                     next.set(end);
                     let pairs =
                         (first..end).map(|n| (Workload::key(n), workload.any_value(&mut rng)));

@@ -73,7 +73,8 @@ pub(crate) async fn measure<T: Target>(
     })
 }
 
-async fn cell<T: Target>(
+/// Measures one operation at one number of clients, on running servers.
+pub(crate) async fn cell<T: Target>(
     target: &T,
     connections: &[T::Client],
     operation: Operation,

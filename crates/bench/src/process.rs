@@ -183,9 +183,24 @@ impl Drop for Server {
     }
 }
 
+/// The cores that this process may use, such as `2 cores of AMD EPYC`.
+pub(crate) fn processor() -> String {
+    let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = text.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    format!("{cores} cores of {}", model.map_or("an unknown processor", |(_, name)| name))
+}
+
 /// CPU time of this process.
 pub(crate) fn own_cpu() -> Result<Duration> {
     cpu_of("self")
+}
+
+/// CPU time of the calling thread. It is exact, while [`own_cpu`] counts ticks.
+pub(crate) fn own_thread_cpu() -> Result<Duration> {
+    let path = "/proc/thread-self/schedstat";
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    Ok(Duration::from_nanos(text.split(' ').next().unwrap_or_default().parse()?))
 }
 
 /// CPU time of the whole machine, all cores and whatever they ran.

@@ -3,7 +3,6 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
 
-use crate::comparison::Figures;
 use crate::load::Operation;
 use crate::target::Route;
 
@@ -83,13 +82,6 @@ pub(crate) struct CellReport {
     pub(crate) other_cores: f64,
     /// Resident bytes of the largest server at the cell's end.
     pub(crate) memory_bytes: u64,
-}
-
-impl CellReport {
-    pub(crate) fn figures(&self) -> Figures {
-        let (p99_us, cpu_us) = (Some(self.p99_us), Some(self.server_cpu_us));
-        Figures { per_second: self.per_second, p99_us, cpu_us }
-    }
 }
 
 /// Results are unreliable when other programs use more cores than this.

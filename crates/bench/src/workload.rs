@@ -16,8 +16,8 @@ const POOL_BYTES: usize = 1 << 16;
 /// What is written and read.
 #[derive(Clone)]
 pub(crate) struct Workload {
-    keys: u64,
-    value_bytes: usize,
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
     pool: Bytes,
     pub(crate) records: Rc<Records>,
 }
@@ -46,6 +46,11 @@ impl Workload {
         let count = RANGE_KEYS.min(self.keys);
         let first = rng.below(self.keys - count + 1);
         Self::key(first)..Self::key(first + count)
+    }
+
+    /// A prefix that [`RANGE_KEYS`] of the keys have.
+    pub(crate) fn any_prefix(&self, rng: &mut Rng) -> Bytes {
+        format!("k{:013}", rng.below(self.keys / RANGE_KEYS)).into()
     }
 
     /// A value, shared with all others that overlap it.
