@@ -100,7 +100,7 @@ class Operations:
                 await tx.get(keyspace, key)
                 tx.put(keyspace, key, self._any_value())
 
-        return await self._db.transaction(read_and_write)
+        await self._db.transaction(read_and_write)
 
     def _any_key(self) -> str:
         return f"k{random.randrange(self._load.keys):015}"

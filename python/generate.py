@@ -8,6 +8,8 @@ from pathlib import Path
 PACKAGE = Path(__file__).parent / "atoll"
 HEADER = "# Generated from atoll/aio by generate.py. Do not edit.\n"
 RULES = [
+    # Type checkers need these overloads only to tell an async function from another.
+    (r" *@overload\n.*\n", ""),
     (r"\b(async|await) ", ""),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
     (r"AsyncIter", "Iter"),

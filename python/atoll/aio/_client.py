@@ -4,10 +4,10 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Literal, TypeVar, Unpack
+from typing import Literal, TypeVar, Unpack, overload
 
 from .. import _native
 from .._arguments import Traceparent, header_pairs
@@ -163,6 +163,10 @@ class Client(Resource):
         """Returns the names of the keyspaces that the user may use, in order."""
         return await run(self._native.keyspaces())
 
+    @overload
+    async def transaction(self, function: Callable[[Transaction], Awaitable[T]]) -> T: ...
+    @overload
+    async def transaction(self, function: Callable[[Transaction], T]) -> T: ...
     async def transaction(self, function: Callable[[Transaction], MaybeAwaitable[T]]) -> T:
         """Calls `function`, commits its reads and writes atomically, and returns its result.
 
