@@ -34,7 +34,14 @@ const DURATION_CALLS: Record<string, (value: Temporal.Duration, stack: AsyncDisp
   "lease, ttlMs": async (ttlMs, stack) => stack.use(await keys.lease({ ttlMs })),
   "lock, ttlMs": async (ttlMs, stack) => stack.use(await keys.lock(newName(), { ttlMs })),
   "lock, lockDelayMs": async (lockDelayMs, stack) => stack.use(await keys.lock(newName(), { lockDelayMs })),
-  "campaign, ttlMs": async (ttlMs, stack) => stack.use(await keys.election(newName()).campaign("a", { ttlMs })),
+  "campaign, ttlMs": async (ttlMs, stack) => {
+    // The shared client has a spare session with this TTL from its lock, and would ask for none.
+    const election = stack
+      .use(await cluster.connect())
+      .keyspace()
+      .election(newName());
+    stack.use(await election.campaign("a", { ttlMs }));
+  },
   "create, maxAgeMs": (maxAgeMs) => keys.stream(newName()).create({ maxAgeMs }),
   "publish, delayMs": async (delayMs) => (await newQueue()).publish("a", { delayMs }),
   "publishJob, delayMs": async (delayMs) => (await newQueue()).publishJob("a", { delayMs, name: "n" }),
