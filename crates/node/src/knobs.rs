@@ -38,7 +38,7 @@ atoll_base::knobs! {
     reservations_max: usize = 64, tiny [1, 2];
     /// The keys of one shard on which transactions take turns. On further keys they conflict.
     key_queues_max: usize = 256, tiny [1];
-    /// The transactions that wait for their turn in one shard.
+    /// The transactions that wait for their turn in one shard. Each queue may still fill its equal share.
     key_queue_waiters_max: usize = 16_384, tiny [2];
     /// The queue of a key ends after so many turns in a row that have not written it.
     turns_without_write_max: usize = 16, tiny [2];

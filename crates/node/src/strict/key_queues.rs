@@ -36,6 +36,8 @@ struct Queue {
     waiters: BTreeMap<(i128, u64), Waiter>,
     /// A transaction was told to ask for its turn, so the queue stays although nobody waits.
     expects_waiter: bool,
+    /// A read has been told to wait since the last write. Its transaction may be waiting for another key.
+    has_refused_read: bool,
     written_at: Time,
     turns_since_write: usize,
     search_at: Option<Time>,
@@ -51,6 +53,19 @@ impl KeyQueues {
     /// Whether the transaction must wait for its turn on the key.
     pub(crate) fn must_wait(&self, key: &Bytes, txn: u64) -> bool {
         self.queues.get(key).is_some_and(|queue| !queue.is_held_by(txn))
+    }
+
+    /// Tells a transaction for which [`KeyQueues::must_wait`] holds to ask for its turn.
+    pub(crate) fn refuse_read(
+        &mut self,
+        key: &Bytes,
+        caller: PendingRequest,
+        turn: &mut TurnContext,
+    ) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.has_refused_read = true;
+        }
+        turn.answer(caller, ResponseBody::Queued);
     }
 
     /// Gives the key a queue, unless it has one or the shard has too many.
@@ -72,7 +87,10 @@ impl KeyQueues {
     ) {
         let limit = knobs::key_queue_waiters_max();
         let has_room = self.queues.values().map(|it| it.waiters.len()).sum::<usize>() < limit;
-        let Some(queue) = self.queues.get_mut(key).filter(|_| has_room) else {
+        // Each queue keeps an equal share, so that the crowd at one key can't stop the other keys.
+        let share = limit / knobs::key_queues_max();
+        let queue = self.queues.get_mut(key).filter(|it| has_room || it.waiters.len() < share);
+        let Some(queue) = queue else {
             let text = format!("{limit} transactions already wait for their turn in the shard");
             return turn.refuse(caller, Failure::new(Code::Overloaded, text));
         };
@@ -100,10 +118,13 @@ impl KeyQueues {
             return;
         }
         for event in events {
+            let Some(queue) = self.queues.get_mut(&event.key) else { continue };
+            let ends_turn = queue.holder.take().is_some();
+            // A transaction that reads two busy keys waits for only one. The queue of the other must
+            // stay, or the transaction would read that key before its turn, and then fail.
+            let is_wanted = std::mem::take(&mut queue.has_refused_read);
             // Plain writes must not prolong a queue whose expected waiter never comes.
-            if let Some(queue) = self.queues.get_mut(&event.key)
-                && (queue.holder.take().is_some() || !queue.expects_waiter)
-            {
+            if ends_turn || is_wanted || !queue.expects_waiter {
                 (queue.written_at, queue.turns_since_write) = (now, 0);
             }
         }
@@ -166,6 +187,7 @@ impl Queue {
             holder: None,
             waiters: BTreeMap::new(),
             expects_waiter: true,
+            has_refused_read: false,
             written_at: now,
             turns_since_write: 0,
             search_at: None,

@@ -467,7 +467,7 @@ impl Reads {
                 self.count += 1;
                 self.serve_one(caller, ReadOp::Get { key, at: None }, state_machine, timers, turn);
             }
-            QueueStep::Read { .. } => turn.answer(caller, ResponseBody::Queued),
+            QueueStep::Read { .. } => self.queues.refuse_read(&key, caller, turn),
             QueueStep::Wait { age } => self.queues.join(&key, caller, (txn, age), turn),
         }
     }

@@ -581,7 +581,7 @@ impl Replica {
             }
             // This response has no data, so it needs no confirmation.
             QueueStep::Read { .. } if self.reads.queues.must_wait(&get.key, get.txn) => {
-                turn.answer(caller, ResponseBody::Queued);
+                self.reads.queues.refuse_read(&get.key, caller, turn);
             }
             // A `Leave` takes this way too, so that it does not overtake the `Wait` before it.
             _ => self.reads.push(caller, ReadOp::TxnGet(get)),

@@ -9,6 +9,7 @@ mod damage;
 mod flow_control;
 mod history;
 mod installing;
+mod key_queues;
 mod large_entries;
 mod leaderless;
 mod leases;
