@@ -235,26 +235,27 @@ async def transact(
     """Makes the attempts, and adds the messages that they ack or nak to `settled`."""
     result: T | None = None
     error: Exception | None = None
-    while True:
-        try:
-            native = await run(attempts.next(error is None, isinstance(error, Timeout) and error.happened == "no"))
-        except Error as failure:
-            raise failure from error
-        if native is None:
-            break
-        transaction = Transaction(native)
-        try:
-            result, error = _finished(await resolve(function(transaction))), None
-        except Exception as raised:
-            # Inconsistent reads may be the cause; then there is another attempt.
-            error = raised
-        except BaseException:
-            # The traceback of a cancelled task may keep the attempt alive for long.
-            attempts.close()
-            raise
-        finally:
-            transaction._open = None
-            settled.update(transaction._settled)
+    try:
+        while True:
+            has_timed_out = isinstance(error, Timeout) and error.happened == "no"
+            try:
+                native = await run(attempts.next(error is None, has_timed_out))
+            except Error as failure:
+                raise failure from error
+            if native is None:
+                break
+            transaction = Transaction(native)
+            try:
+                result, error = _finished(await resolve(function(transaction))), None
+            except Exception as raised:
+                # Inconsistent reads may be the cause; then there is another attempt.
+                error = raised
+            finally:
+                transaction._open = None
+                settled.update(transaction._settled)
+    finally:
+        # The traceback of a cancelled task may keep the attempt alive for long, with its turn or its priority.
+        attempts.close()
     if error is not None:
         raise error
     for delivery in transaction._settled:
