@@ -15,7 +15,7 @@ import { Coordination, Kv, Streams } from "./methods.js";
 const WAITING = [Kv.watch, Kv.awaitTurn, Coordination.acquire, Streams.fetch, Streams.getJobStatus];
 /** Their requests and responses are usually small. */
 const METHODS = [
-  ...[Kv.get, Kv.range, Kv.put, Kv.delete, Kv.increment, Kv.txn, Kv.transact, Kv.leaderless],
+  ...[Kv.get, Kv.range, Kv.put, Kv.putSeries, Kv.delete, Kv.increment, Kv.txn, Kv.transact, Kv.leaderless],
   ...[Coordination.grantLease, Coordination.revokeLease, Coordination.release, Coordination.proclaim],
   ...[Streams.publish, Streams.publishNamedJob, Streams.cancelNamedJob, Streams.cancelJob, Streams.runJobNow],
   ...WAITING,

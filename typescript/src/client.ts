@@ -33,7 +33,7 @@ export async function connect(options: ConnectOptions | string = {}): Promise<Cl
   try {
     await connection.logIn(signal);
     // This needs no majority, so a program can start on the small side of a partition.
-    await connection.read(Admin.listKeyspaces, {}, { signal });
+    connection.knownFormat = (await connection.read(Admin.listKeyspaces, {}, { signal })).format;
     if (!connection.knowsCluster) await checkFormat(connection, signal);
   } catch (error) {
     await connection.close();

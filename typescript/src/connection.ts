@@ -98,6 +98,8 @@ export class Connection {
   readonly resources = new Set<{ close(): Promise<void> }>();
   /** For each keyspace whose protocol a write has shown. */
   readonly isLeaderless = new Map<string, boolean>();
+  /** The cluster format when the client connected, or 0 if the node did not tell it. A format never decreases. */
+  knownFormat = 0;
   readonly #settings: Settings;
   readonly #endpoints: Endpoint[];
   readonly #ids = new CommandIds();

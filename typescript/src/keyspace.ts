@@ -15,13 +15,15 @@ import type { CallOptions, Command, Connection, RepeatOptions } from "./connecti
 import { AtollError, hasCode } from "./errors.js";
 import type { Guard, KeyValue, LeaderlessWrite } from "./generated/atoll/v1/atoll.js";
 import { type Increment, kindOf, sendIncrements } from "./increments.js";
+import type { KeyCall, KeyResult, PutCall } from "./key-call.js";
 import { nameOf, type TurnLimits } from "./key-order.js";
-import { type KeyCall, type KeyResult, sendLeaderless } from "./leaderless.js";
+import { sendLeaderless } from "./leaderless.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { acquire, Election, guardOf, HeldLock, LOCK, type LockOptions } from "./lock.js";
 import { type Fields, Kv, type Method } from "./methods.js";
 import { CALL, checkOptions } from "./options.js";
 import { readInOrder } from "./ordered-read.js";
+import { sendSeries, SERIES_FORMAT } from "./put-series.js";
 import { pagesOf, type ScanOptions } from "./scan.js";
 import { Stream } from "./stream.js";
 import { type Copies, replacing, Replicas, type Versions, type Written } from "./versions.js";
@@ -48,14 +50,14 @@ export class Keyspace {
   /** If the caller has chosen them, all calls on keys go through `#replicas`. */
   readonly #copies: Copies | undefined;
   readonly #replicas: Replicas;
-  /** Only calls with the same copies are sent together. */
-  readonly #kinds: { get: string; write: string };
+  /** The start of the kind of each plain get, put and delete. Only calls with the same copies are sent together. */
+  readonly #kindPrefix: string;
 
   /** @internal */
   constructor(connection: Connection, name: string, guards: Guard[], copies?: Copies) {
     this.#copies = copies;
     this.#replicas = new Replicas(connection, name, copies ?? "auto");
-    this.#kinds = { get: `get${copies ?? ""}`, write: `write${copies ?? ""}` };
+    this.#kindPrefix = `copies ${copies ?? ""}: `;
     this.name = name;
     this.#connection = connection;
     this.guards = guards;
@@ -81,7 +83,7 @@ export class Keyspace {
       return all.length === 1 ? [read] : all.map(() => read.then(copy));
     };
     const item: KeyCall = { type: "get", key: wanted };
-    const kind = this.#kinds.get;
+    const kind = `${this.#kindPrefix}get`;
     const turn = { key: nameOf(this.name, wanted), item, bytes: wanted.length, isRead: true, kind, send };
     const { kv } = await this.#connection.inOrder(turn, options);
     return kv && entryOf(kv);
@@ -200,15 +202,27 @@ export class Keyspace {
   }
 
   #writeInOrder(item: KeyCall, key: Buffer, size: number, options: CallOptions | undefined): Promise<KeyResult> {
-    const send = (all: KeyCall[], limits: TurnLimits) =>
-      all.length === 1 ? [this.#send(item, limits)] : this.#sendLeaderless(all, limits);
-    const isPlain = this.guards.length === 0 && !(item.type === "put" && item.request.lease);
-    const { get, write } = this.#kinds;
-    const takes = (kind: string) =>
-      (kind === write || kind === get) &&
-      (this.#copies !== undefined || this.#connection.isLeaderless.get(this.name) === true);
-    const turn = { key: nameOf(this.name, key), item, bytes: size, kind: isPlain ? write : undefined, takes, send };
+    const put = item.type === "put" ? item.request : undefined;
+    const isPlain = this.guards.length === 0 && !put?.lease;
+    const kind = isPlain ? `${this.#kindPrefix}${item.type} ${put?.ttlMs ?? ""}` : undefined;
+    // The protocol is looked up when the batch is formed, since an earlier write may have shown it by then.
+    const takes = (other: string) =>
+      this.#isLeaderless() ? other.startsWith(this.#kindPrefix) : other === kind && !!put && this.#takesSeries();
+    const send = (all: KeyCall[], limits: TurnLimits) => {
+      if (all.length === 1) return [this.#send(item, limits)];
+      if (this.#isLeaderless()) return this.#sendLeaderless(all, limits);
+      return sendSeries(this.#connection, all as PutCall[], limits, (call, own) => this.#send(call, own));
+    };
+    const turn = { key: nameOf(this.name, key), item, bytes: size, kind, takes, send };
     return this.#connection.inOrder(turn, options);
+  }
+
+  #isLeaderless(): boolean {
+    return this.#copies !== undefined || this.#connection.isLeaderless.get(this.name) === true;
+  }
+
+  #takesSeries(): boolean {
+    return this.#connection.knownFormat >= SERIES_FORMAT && this.#connection.isLeaderless.get(this.name) === false;
   }
 
   #writeVersion(write: Fields<LeaderlessWrite> & { key: Buffer }, options: CallOptions | undefined): Promise<Written> {

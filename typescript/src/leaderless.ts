@@ -6,36 +6,18 @@
 // checked, and another node may have accepted the size. After a refusal, the calls are sent one by one.
 
 import { bytes } from "./arguments.js";
-import type { RepeatOptions } from "./connection.js";
-import { AtollError, timedOut, withOutcome } from "./errors.js";
-import { type DeleteRequest, KeyValue, type PutRequest } from "./generated/atoll/v1/atoll.js";
+import { AtollError } from "./errors.js";
+import { KeyValue } from "./generated/atoll/v1/atoll.js";
+import { afterFailedBatch, endsBatch, type KeyCall, type KeyResult, type SendOne } from "./key-call.js";
 import type { Batch, Limits, TurnLimits } from "./key-order.js";
-import type { Fields } from "./methods.js";
 import { ignore } from "./waiting.js";
-
-/** A call on one key. */
-export type KeyCall =
-  | { type: "get"; key: Buffer }
-  | { type: "put"; request: Fields<PutRequest> & { key: Buffer; value: Buffer } }
-  | { type: "delete"; request: Fields<DeleteRequest> };
-
-/** Has the field that belongs to the type of its call. */
-export interface KeyResult {
-  kv?: KeyValue | undefined;
-  revision?: bigint;
-  deleted?: bigint;
-}
-
-type SendOne = (call: KeyCall, limits: TurnLimits & Pick<RepeatOptions, "endsAt">) => Promise<KeyResult>;
 
 /** The first call is a write. */
 export function sendLeaderless(calls: KeyCall[], limits: TurnLimits, sendOne: SendOne): Promise<KeyResult>[] {
   const batch = limits.batch as Batch;
   const deadline = performance.now() + limits.timeoutMs;
-  // A put must not wait for room here, since it may hold back a delete for longer than its own timeout.
-  const endsAt = (error: AtollError) => error.code === "disk_full";
   const send = (call: KeyCall) =>
-    sendOne(call, { signal: limits.signal, timeoutMs: Math.max(1, deadline - performance.now()), endsAt });
+    sendOne(call, { signal: limits.signal, timeoutMs: Math.max(1, deadline - performance.now()), endsAt: endsBatch });
   const responses = new Map<KeyCall, Promise<KeyResult>>();
   let sent: Promise<unknown> = Promise.resolve();
   for (const write of writesToSend(calls, batch.accepted.valueBytes)) {
@@ -64,13 +46,7 @@ export function sendLeaderless(calls: KeyCall[], limits: TurnLimits, sendOne: Se
       // Only the cluster knows what a delete at the start finds.
       return call.type === "delete" && index === 0 ? own : resultOf(call, before);
     };
-    const onFailure = (error: unknown) => {
-      // The refusal may concern another call.
-      const isRefusal =
-        error instanceof AtollError && error.happened === "no" && (error.retry === "never" || endsAt(error));
-      if (!isRefusal) throw call.type === "get" ? withOutcome(error, "no") : error;
-      return sendAlone(call, batch.limits[index] as Limits, sendOne);
-    };
+    const onFailure = (error: unknown) => afterFailedBatch(error, call, batch.limits[index] as Limits, sendOne);
     const result = previous.then(() => response).then(onSuccess, onFailure);
     previous = result.catch(ignore);
     return result;
@@ -101,12 +77,6 @@ function unlessConflict(error: unknown): void {
 
 function valueBytesOf(call: KeyCall): number {
   return call.type === "put" ? call.request.value.length : 0;
-}
-
-function sendAlone(call: KeyCall, { deadline, timeoutMs, signal }: Limits, sendOne: SendOne): Promise<KeyResult> {
-  const leftMs = deadline - performance.now();
-  if (leftMs <= 0) throw timedOut(`the call has waited ${timeoutMs} ms for earlier calls on its key`);
-  return sendOne(call, { timeoutMs: leftMs, signal });
 }
 
 function resultOf({ type }: KeyCall, before: KeyCall | undefined): KeyResult {

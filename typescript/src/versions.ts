@@ -11,7 +11,7 @@ import {
   type RangeResponse,
   type VersionId,
 } from "./generated/atoll/v1/atoll.js";
-import type { KeyCall, KeyResult } from "./leaderless.js";
+import type { KeyCall, KeyResult } from "./key-call.js";
 import { type Fields, Kv } from "./methods.js";
 
 /** "auto" is a majority, or fewer replicas in a partition. "local" is a majority of those in the node's region. */

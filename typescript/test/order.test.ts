@@ -76,6 +76,50 @@ test("steady increments and publishes on one key go together, also without a str
   assert.equal(proxy.openStreams.size, 0);
 });
 
+test("waiting puts of one key share a commit, and each has its own revision and event", async (context) => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const keys = await db.createKeyspace(newName());
+  await using watch = await direct.keyspace(keys.name).watch("key");
+  const revisions = await steadily(context, (it) => keys.put("key", String(it)));
+  for (const [index, revision] of revisions.entries()) {
+    const event = await next(watch);
+    assert.deepEqual([Number(event.value), event.revision], [index + 1, revision]);
+  }
+  await steadily(context, (it) => keys.put("brief", String(it), { ttlMs: 1 }));
+  await until(async () => (await keys.get("brief")) === undefined);
+});
+
+test("a series of puts whose response is lost is applied once", async () => {
+  await using db = await cluster.connect();
+  const keys = await db.createKeyspace(newName());
+  using trips = new RoundTrips();
+  const isFirstSeries = (it: Attempt) => it.path.endsWith("PutSeries") && !it.isRepeat;
+  trips.replace = (attempt) => (isFirstSeries(attempt) ? Promise.reject(BROKEN) : undefined);
+  const revisions = await Promise.all(numbers.map((it) => keys.put("key", String(it))));
+  assert.ok(trips.attempts.some(isFirstSeries));
+  const entry = await keys.entry("key");
+  assert.deepEqual([entry?.version, entry?.revision], [BigInt(COUNT), revisions.at(-1)]);
+});
+
+test("a value that is too large fails alone, and the other puts of its series take effect in their order", async (context) => {
+  const keys = await direct.createKeyspace(newName());
+  await using watch = await keys.watch("key");
+  const { call } = Endpoint.prototype;
+  const refused: string[] = [];
+  // This is the refusal of `value_bytes_max`.
+  context.mock.method(Endpoint.prototype, "call", function (this: Endpoint, attempt: Attempt, request: Buffer) {
+    if (!request.includes("a large value")) return call.call(this, attempt, request);
+    refused.push(attempt.path);
+    return Promise.reject(AtollError.from({ code: "too_large", message: "the value is too large" }));
+  });
+  const puts = ["1", "2", "a large value", "3"].map((it) => keys.put("key", it));
+  const outcomes = (await Promise.allSettled(puts)).map((it) => (it.status === "fulfilled" ? "ok" : it.reason.code));
+  assert.deepEqual(outcomes, ["ok", "ok", "too_large", "ok"]);
+  assert.deepEqual(refused, ["/atoll.v1.Kv/PutSeries", "/atoll.v1.Kv/Put"]);
+  for (const number of [1, 2, 3]) assert.equal(Number((await next(watch)).value), number);
+});
+
 test("steady calls of any kinds on one key go together, and each takes effect in its order", async (context) => {
   await using db = await cluster.connect();
   await keepStream(db);
@@ -268,15 +312,15 @@ test("a call that follows others is not slow while they get their replies", asyn
   await keys.put("strict", "");
   await openStream(() => keys.get("warm"));
   using trips = new RoundTrips();
-  // The response to the second put is held for longer than an attempt may take, with replies in its chain.
+  // The response to the delete is held for longer than an attempt may take, with replies in its chain.
   trips.intercept = async ({ after }) => {
     const endsAt = performance.now() + 2500;
     if (after) await until(() => ((after.chain.repliedAt = performance.now() + 1000), performance.now() > endsAt));
   };
-  await Promise.all([keys.put("chain", "1"), keys.put("chain", "2")]);
-  const puts = trips.attempts.filter((it) => it.path.endsWith("Put"));
+  await Promise.all([keys.put("chain", "1"), keys.delete("chain")]);
+  const writes = trips.attempts.filter((it) => /Put$|Delete$/.test(it.path));
   assert.deepEqual(
-    puts.map((it) => Boolean(it.after)),
+    writes.map((it) => Boolean(it.after)),
     [false, true],
   );
 });
@@ -515,7 +559,9 @@ test("the timeout of a call that waits counts from the call", async (context) =>
   context.mock.method(performance, "now", () => now() + skipped);
   // Each put takes 250 s by the client's clock.
   proxy.drops = () => ((skipped += 250_000), false);
-  const puts = await Promise.allSettled(numbers.slice(0, 5).map((it) => keys.put("late", String(it))));
+  // Puts with different TTLs form no series.
+  const put = (number: number) => keys.put("late", String(number), { ttlMs: number * 600_000 });
+  const puts = await Promise.allSettled(numbers.slice(0, 5).map(put));
   const outcomes = puts.map((it) => (it.status === "fulfilled" ? "ok" : `${it.reason.code} ${it.reason.happened}`));
   assert.deepEqual(outcomes, ["ok", "ok", "ok", "deadline_exceeded no", "deadline_exceeded no"]);
 });

@@ -13,6 +13,7 @@ use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::MarkOp;
 use crate::owner::{OwnedGrant, OwnedOp};
+use crate::put_series::PutSeries;
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
@@ -114,6 +115,8 @@ pub enum Op {
     /// As `EtcdTxn`, and refused unless each of its ranges fits into one page. etcd's responses
     /// can't say that a range is incomplete. Since format 8.
     EtcdRangeTxn(TxnOp),
+    /// Sets one key several times. Since format 8.
+    PutSeries(Box<PutSeries>),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

@@ -25,6 +25,7 @@ use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::{MarkOp, RAISE, SWEEP};
 use crate::owner::{OwnedGrant, OwnedOp};
+use crate::put_series::PutSeries;
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
 use crate::stream_codec::{CREATE, DELETE_CONSUMER, LATER_FIRST, LATER_LAST, PULL, UPDATE};
@@ -59,6 +60,7 @@ const OP_INCREMENT: u8 = 74;
 const OP_ETCD_TXN: u8 = 75;
 const OP_OWNED: u8 = 76;
 const OP_ETCD_RANGE_TXN: u8 = 77;
+const OP_PUT_SERIES: u8 = 78;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
@@ -145,6 +147,7 @@ fn number(op: &Op) -> u8 {
     match op {
         Op::Put(_) => OP_PUT,
         Op::ExpiringPut(..) => OP_EXPIRING_PUT,
+        Op::PutSeries(_) => OP_PUT_SERIES,
         Op::Increment(_) => OP_INCREMENT,
         Op::ExpireKeys => OP_EXPIRE_KEYS,
         Op::DropHistory => OP_DROP_HISTORY,
@@ -182,6 +185,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             expiry.encode(w);
         }
         Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules | Op::UseFormat4Rules => {}
+        Op::PutSeries(series) => series.encode(w),
         Op::Increment(op) => op.increment.encode(w),
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) | Op::EtcdTxn(txn) | Op::EtcdRangeTxn(txn) => encode_txn(txn, w),
@@ -210,6 +214,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
     Ok(match number {
         OP_PUT => Op::Put(decode_put(r)?),
         OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
+        OP_PUT_SERIES => Op::PutSeries(Box::new(PutSeries::decode(r)?)),
         OP_INCREMENT => Increment::decode(r)?.into(),
         OP_EXPIRE_KEYS => Op::ExpireKeys,
         OP_DROP_HISTORY => Op::DropHistory,

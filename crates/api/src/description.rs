@@ -50,6 +50,8 @@ pub struct Description<'a> {
     pub attaches_to_lease: bool,
     /// The expiry time that the command stores.
     pub expiry: Option<Expiry>,
+    /// The values that the key of a [`Target::Put`] gets before the value of that put.
+    pub earlier_values: &'a [Bytes],
     /// The messages that the command publishes, outside the steps of a transaction.
     pub messages: &'a [NewMessage],
     /// The messages that the command publishes under a condition.

@@ -224,6 +224,8 @@ features! {
         Logouts = "logouts",
         /// Without TLS, a node joins a cluster with users only if `root` has admitted it.
         Admissions = "admissions of nodes",
+        /// One command puts several values of a key, each at a revision of its own.
+        PutSeries = "series of puts",
 
         /// The command that switches a shard to the rules of this format, such as those below.
         Format8Rules = "upgrades by a leader",

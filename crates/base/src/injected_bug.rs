@@ -283,6 +283,8 @@ bugs! {
     ExpiryNotSplit,
     /// A put without a TTL keeps the expiry time of the version before.
     ExpiryInherited,
+    /// A series of puts stores only its last value.
+    SeriesMerged,
     /// A split drops the transaction decisions that belong to the child.
     DecisionsNotSplit,
     /// A merge drops the transaction decisions of the right shard.

@@ -258,7 +258,8 @@ impl admin_server::Admin for Services {
         let viewer = login.viewer(Stage::Starting).map_err(refused)?;
         keyspaces.retain(|it| viewer.sees_keyspace(&it.keyspace.name));
         let keyspaces = keyspaces.into_iter().map(|it| encode_keyspace(it, &self.client)).collect();
-        Ok(Response::new(pb::ListKeyspacesResponse { keyspaces }))
+        let format = self.client.catalog().format().0 as u32;
+        Ok(Response::new(pb::ListKeyspacesResponse { keyspaces, format }))
     }
 
     async fn describe_keyspace(

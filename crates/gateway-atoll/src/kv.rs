@@ -2,8 +2,8 @@
 //! through the client library.
 
 use atoll_api::{
-    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, StepTarget, TxnOp, TxnStep,
-    stream_home,
+    Command, CommandId, DeleteOp, Expiry, KeyEnd, Op, PutSeries, RangePage, Reply, StepTarget,
+    TxnOp, TxnStep, stream_home,
 };
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{Bytes, Keys, Keyspace, Previous, ReadOptions, Scan, SessionToken, TxnOutcome};
@@ -283,6 +283,21 @@ impl kv_server::Kv for Services {
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
         let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
         match execute(&keyspace, key, id, op).await? {
+            Body::Put(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn put_series(
+        &self,
+        request: Request<pb::PutSeriesRequest>,
+    ) -> RpcResult<pb::PutResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take(), &wire);
+        let expiry = (wire.ttl_ms > 0).then_some(Expiry::After(wire.ttl_ms));
+        let series = PutSeries::new(wire.key.clone(), wire.values, expiry)
+            .ok_or_else(|| invalid("series of puts refused: it has no value"))?;
+        match execute(&keyspace, wire.key, id, Op::PutSeries(Box::new(series))).await? {
             Body::Put(done) => Ok(Response::new(done)),
             _ => Err(mismatch()),
         }

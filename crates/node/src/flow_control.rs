@@ -226,7 +226,9 @@ fn written_bytes(body: &RequestBody) -> Option<usize> {
             (has_data && it.space != Space::Frees).then(|| {
                 let mut bytes = Writer::default();
                 command.encode(&mut bytes);
-                bytes.len()
+                // A series has its key only once, and writes it with each value.
+                let key_bytes = if let Target::Put(put) = it.target { put.key.len() } else { 0 };
+                bytes.len() + it.earlier_values.len() * key_bytes
             })
         }
         RequestBody::Leaderless(request) => match request.op.plain() {

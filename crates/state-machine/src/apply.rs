@@ -356,6 +356,7 @@ impl ApplyBatch<'_> {
         let done = match op {
             Op::Put(put) => self.kv.put(put, None),
             Op::ExpiringPut(put, expiry) => self.kv.put(put, Some(expiry.time(self.kv.stamp))),
+            Op::PutSeries(series) => self.kv.put_series(&series),
             Op::Increment(op) => self.kv.increment(&op.increment),
             Op::ExpireKeys => return self.expire_keys(),
             Op::Delete(delete) => self.kv.delete(&delete),

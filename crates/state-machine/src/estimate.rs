@@ -93,7 +93,12 @@ impl Estimate<'_, '_> {
                 let description = op.describe();
                 let is_guarded = !description.guards.is_empty();
                 match description.target {
-                    Target::Put(_) => self.written += 1,
+                    Target::Put(put) => {
+                        // A series is short in the log, but each of its puts writes the key again.
+                        let earlier = description.earlier_values.len() as u64;
+                        self.rows += earlier * (1 + put.key.len() as u64 / BYTES_PER_ROW);
+                        self.written += 1;
+                    }
                     Target::Delete(it) => self.add_delete(&it.key, &it.end, is_guarded),
                     Target::Txn(txn) | Target::Part(txn) => self.add_txn(txn, is_guarded),
                     Target::Shard | Target::Name(_) | Target::Stream(_) => {}

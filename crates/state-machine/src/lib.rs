@@ -8,8 +8,9 @@
 //! Invariants, named by asserts, checks and tests:
 //! - **APPLY-1** The same log gives the same bytes in the engine and the same replies, regardless
 //!   of batch boundaries, restarts and snapshots.
-//! - **APPLY-2** A command that changes keys adds one revision; one that does not adds none, except
-//!   `Op::DropHistory`. A refused one changes nothing but its client's session.
+//! - **APPLY-2** A command that changes keys adds one revision, and a series of puts one for each
+//!   put. Any other command adds none, except `Op::DropHistory`. A refused one changes nothing but
+//!   its client's session.
 //! - **APPLY-3** A command that carries an id takes effect at most once; a retry gets the first
 //!   reply, byte for byte, or an error that the reply is no longer kept.
 //! - **APPLY-4** Every change from the compact revision on can be replayed, in revision order, with

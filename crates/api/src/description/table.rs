@@ -36,6 +36,13 @@ impl Op {
                 expiry: Some(*expiry),
                 ..Description::put(put)
             },
+            Self::PutSeries(series) => Description {
+                right: Right::Write,
+                feature: Some(Feature::PutSeries),
+                expiry: series.expiry,
+                earlier_values: &series.earlier_values,
+                ..Description::new("series of puts", Target::Put(&series.last))
+            },
             Self::Increment(op) => Description {
                 right: Right::ReadWrite,
                 extension: Some(Feature::Format5),
@@ -100,7 +107,7 @@ impl Op {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Put(_) | Self::ExpiringPut(..) => "Put",
+            Self::Put(_) | Self::ExpiringPut(..) | Self::PutSeries(_) => "Put",
             Self::Increment(_) => "Increment",
             Self::Delete(_) => "Delete",
             Self::Txn(_)
@@ -247,6 +254,7 @@ impl<'a> Description<'a> {
             lease: None,
             attaches_to_lease: false,
             expiry: None,
+            earlier_values: &[],
             messages: &[],
             conditional_messages: &[],
             only_replaces: false,

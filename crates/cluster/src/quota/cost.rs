@@ -87,7 +87,7 @@ impl Cost {
         let conditional = command.conditional_messages;
         let uses_reserve = |it| is_delete_marker(it) || is_advisory(it);
         let (steps, adds) = match command.target {
-            Target::Put(_) => (1, Adds::Data),
+            Target::Put(_) => (1 + command.earlier_values.len(), Adds::Data),
             Target::Txn(txn) | Target::Part(txn) => (steps(txn), added_by(txn)),
             _ if !conditional.is_empty() && conditional.iter().all(uses_reserve) => {
                 (messages, Adds::Replacements)

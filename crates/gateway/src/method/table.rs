@@ -67,7 +67,7 @@ pub fn describe(path: &str) -> Option<Method> {
         // Each of its calls is checked as if it had come alone.
         ("atoll.v1.Calls", "Open") => stream(USER),
         ("atoll.v1.Auth", "Login") => Method::new(Rule::Login).lasting(Long),
-        ("atoll.v1.Kv", "Get" | "Range" | "Put" | "Delete" | "Increment" | "Txn") => {
+        ("atoll.v1.Kv", "Get" | "Range" | "Put" | "PutSeries" | "Delete" | "Increment" | "Txn") => {
             kv(method)?.batched()
         }
         ("atoll.v1.Kv", _) => kv(method)?,
@@ -160,6 +160,7 @@ fn kv(method: &str) -> Option<Method> {
         "Put" => unary(message!(|call, m: pb::PutRequest| {
             put(call.guarded(&m.keyspace, &m.guards)?, decode_put(m.clone()))
         })),
+        "PutSeries" => unary(field!(pb::PutSeriesRequest, Write, key)),
         "Delete" => unary(message!(|call, m: pb::DeleteRequest| {
             call.guarded(&m.keyspace, &m.guards)?.delete(&decode_delete(m.clone()))
         })),

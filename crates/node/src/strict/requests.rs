@@ -12,8 +12,8 @@ use atoll_api::control_op::ControlOp;
 use atoll_api::stream_view::{ViewOp, ViewRequest};
 use atoll_api::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, Guard, IntentOp, KeyEnd, LeaseOp,
-    LockOp, Op, Place, Proposer, Reply, StepTarget, StreamOp, Target, TxnOp, TxnStep, Wait,
-    stream_home,
+    LockOp, Op, Place, Proposer, PutOp, PutSeries, Reply, StepTarget, StreamOp, Target, TxnOp,
+    TxnStep, Wait, stream_home,
 };
 use atoll_base::{Code, Epoch, Failure, LeaseId, NodeId, Retry, Rng, ShardId, Time, injected_bug};
 use atoll_cluster::key_queue::{QueueStep, TxnGet};
@@ -486,7 +486,7 @@ impl Replica {
         }
         match command.target {
             Target::Shard => Ok(()),
-            Target::Put(put) => self.check_put(&put.key, put.value.len(), turn),
+            Target::Put(put) => self.check_puts(put, command.earlier_values, turn),
             Target::Delete(delete) => self.check_range(&delete.key, &delete.end),
             Target::Txn(txn) => self.check_whole_txn(txn, turn),
             Target::Part(part) => self.check_part(part, turn),
@@ -501,6 +501,25 @@ impl Replica {
             return Err(Failure::new(Code::Unsupported, text));
         }
         self.check_whole_txn(part, turn)
+    }
+
+    /// Checks a put, and those that come before it in a series.
+    fn check_puts(
+        &self,
+        last: &PutOp,
+        earlier_values: &[Bytes],
+        turn: &TurnContext,
+    ) -> Result<(), Failure> {
+        if !earlier_values.is_empty() {
+            // The log has the key only once, but the history stores it with each value.
+            let count = earlier_values.len() + 1;
+            let values: usize = earlier_values.iter().chain([&last.value]).map(Bytes::len).sum();
+            let bytes = (count * last.key.len() + values) as u64;
+            limit("series of puts", "values", count as u64, PutSeries::VALUES_MAX, "all series")?;
+            limit("series of puts", "bytes", bytes, PutSeries::BYTES_MAX, "all series")?;
+        }
+        let largest = earlier_values.iter().map(Bytes::len).fold(last.value.len(), usize::max);
+        self.check_put(&last.key, largest, turn)
     }
 
     fn check_put(&self, key: &[u8], value_bytes: usize, turn: &TurnContext) -> Result<(), Failure> {

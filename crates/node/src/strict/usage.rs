@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use atoll_api::access::Access;
-use atoll_api::{Event, EventKind, KeyRange, Record, Target, TxnOp, TxnStep};
+use atoll_api::{Description, Event, EventKind, KeyRange, Record, Target, TxnOp, TxnStep};
 use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::report::ShardSize;
@@ -220,14 +220,14 @@ impl LoadSample {
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.count(&query.start)
             }
-            RequestBody::Command(command) => self.on_command(command.op.describe().target),
+            RequestBody::Command(command) => self.on_command(&command.op.describe()),
             _ => {}
         }
     }
 
-    fn on_command(&mut self, target: Target<'_>) {
-        let (steps, key) = match target {
-            Target::Put(put) => (1, Some(&put.key)),
+    fn on_command(&mut self, command: &Description<'_>) {
+        let (steps, key) = match command.target {
+            Target::Put(put) => (1 + command.earlier_values.len(), Some(&put.key)),
             Target::Delete(delete) => (1, Some(&delete.key)),
             Target::Txn(txn) | Target::Part(txn) => (txn.then.len().max(1), first_written(txn)),
             Target::Shard | Target::Name(_) | Target::Stream(_) => (1, None),

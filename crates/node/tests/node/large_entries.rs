@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_api::{
-    Command, Compare, CompareTarget, DeleteOp, KeyEnd, LeaseOp, Op, PutOp, Relation, Reply,
+    Command, Compare, CompareTarget, DeleteOp, KeyEnd, LeaseOp, Op, PutOp, PutSeries, Relation,
+    Reply,
 };
 use atoll_base::{Code, LeaseId, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
@@ -66,6 +67,25 @@ fn lane_serves_other_shards_and_stale_reads() {
     cluster.answer(put).unwrap();
     assert_eq!(cluster.get(DATA, "k0").unwrap(), "new");
     cluster.assert_equal(DATA);
+}
+
+#[test]
+fn long_series_of_puts_is_applied_by_another_thread_and_has_limits() {
+    let series = |key_bytes: usize, values: usize| {
+        let series = PutSeries::new(vec![b'k'; key_bytes].into(), vec!["".into(); values], None);
+        command(Op::PutSeries(Box::new(series.unwrap())))
+    };
+    let mut cluster = with_keys();
+    let leader = cluster.leader(DATA);
+    for too_large in [series(1, 1025), series(2000, 1000)] {
+        assert_eq!(cluster.ask(leader, DATA, too_large).unwrap_err().code, Code::TooLarge);
+    }
+    cluster.holds_tasks = cluster.nodes.keys().copied().collect();
+    let call = cluster.call(leader, DATA, series(1, 1024));
+    cluster.run(SECOND / 2);
+    assert!(cluster.nodes.values().all(|node| node.tasks.len() == 1));
+    cluster.holds_tasks.clear();
+    assert!(matches!(cluster.answer(call), Ok(ResponseBody::Command(Reply::Put { .. }))));
 }
 
 #[test]

@@ -164,7 +164,10 @@ impl Summary {
     fn of_command(shard: ShardId, command: &Description<'_>) -> Self {
         let (keys, bytes) = match command.target {
             Target::Shard => (None, 0),
-            Target::Put(put) => (Some(Keys::key(shard, &put.key)), put.key.len() + put.value.len()),
+            Target::Put(put) => {
+                let earlier: usize = command.earlier_values.iter().map(|it| it.len()).sum();
+                (Some(Keys::key(shard, &put.key)), put.key.len() + earlier + put.value.len())
+            }
             Target::Delete(it) => (Some(Keys::range(shard, &it.key, &it.end)), it.key.len()),
             Target::Txn(txn) | Target::Part(txn) => (first_keys(shard, txn), txn_bytes(txn)),
             Target::Name(name) => (Some(Keys::key(shard, name)), name.len()),

@@ -79,7 +79,7 @@ fn put(key: &str, value_bytes: usize) -> Vec<u8> {
     etcd::PutRequest { key, value, ..Default::default() }.encode_to_vec()
 }
 
-fn calls(key: &'static str) -> [(&'static str, Vec<u8>); 10] {
+fn calls(key: &'static str) -> [(&'static str, Vec<u8>); 11] {
     macro_rules! with {
         ($kind:path, $field:ident: $value:expr) => {{
             use $kind as Kind;
@@ -87,6 +87,8 @@ fn calls(key: &'static str) -> [(&'static str, Vec<u8>); 10] {
         }};
     }
     let theirs = vec![etcd::Compare { key: key.into(), ..Default::default() }];
+    let series =
+        pb::PutSeriesRequest { key: key.into(), values: vec!["v".into()], ..Default::default() };
     let ours = vec![pb::Compare { key: key.into(), ..Default::default() }];
     [
         (PUT, put(key, 1)),
@@ -94,6 +96,7 @@ fn calls(key: &'static str) -> [(&'static str, Vec<u8>); 10] {
         ("etcdserverpb.KV/DeleteRange", with!(etcd::DeleteRangeRequest, key: key.into())),
         ("etcdserverpb.KV/Txn", with!(etcd::TxnRequest, compare: theirs)),
         ("atoll.v1.Kv/Put", with!(pb::PutRequest, key: key.into())),
+        ("atoll.v1.Kv/PutSeries", series.encode_to_vec()),
         ("atoll.v1.Kv/Get", with!(pb::GetRequest, key: key.into())),
         ("atoll.v1.Kv/Range", with!(pb::RangeRequest, start: key.into())),
         ("atoll.v1.Kv/Delete", with!(pb::DeleteRequest, start: key.into())),

@@ -44,6 +44,15 @@ impl Continuity {
         ensure(revision > last, || format!("a put has revision {revision} after {last}"))
     }
 
+    /// A series of `count` puts ended at revision `last`. Later puts and reads check its versions.
+    ///
+    /// # Errors
+    /// If its revisions don't all follow those of the earlier puts.
+    pub fn put_series(&mut self, count: u64, last: Revision) -> Result<(), Violation> {
+        let mut revisions = (0..count).rev().map(|later| Revision(last.0.saturating_sub(later)));
+        revisions.try_for_each(|revision| self.put(self.puts.len() as u64, revision))
+    }
+
     /// A historical or current read returned this version.
     ///
     /// # Errors

@@ -6,11 +6,11 @@ use std::time::Duration;
 use atoll_api::refusal::is_lock_elsewhere;
 use atoll_api::{
     AcquireOp, Command, Expiry, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply,
-    LockRequestId, Mode, NewMessage, Op, PutOp, RangeQuery, Reply, StreamOp, StreamOptions,
-    StreamReply, Token, Wait,
+    LockRequestId, Mode, NewMessage, Op, PutOp, PutSeries, RangeQuery, Reply, StreamOp,
+    StreamOptions, StreamReply, Token, Wait,
 };
 use atoll_base::{
-    ClientId, Code, Failure, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
+    ClientId, Code, Failure, Feature, KeyspaceId, LeaseId, Retry, Revision, Rng, Sequence, Time,
 };
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
@@ -30,6 +30,7 @@ pub(crate) use crate::shape::SCRATCH;
 /// Clients of the keyspace. Shards split between their keys.
 pub(crate) const USERS: u8 = 4;
 const TTL_MS: u64 = 600;
+const SERIES_PUTS: u64 = 3;
 /// How long one shard is tried before the key is located again.
 const TIMEOUT: Duration = Duration::from_millis(60);
 /// How long a shard keeps the session of a client that does not write.
@@ -56,6 +57,8 @@ fn has_session_aged(failure: &Failure, ctx: &ClientContext<'_>) -> bool {
 #[derive(Clone, Debug)]
 enum Task {
     Put,
+    /// [`SERIES_PUTS`] puts in one command.
+    PutSeries,
     Read(Option<Revision>),
     PutExpiring(Option<Expiry>),
     ReadExpiring,
@@ -142,6 +145,7 @@ impl RangeUser {
                 )
             }
             (16..18, ..) if has_expiry => Task::ReadExpiring,
+            (18, ..) if ctx.shell.mix.first_format().has(Feature::PutSeries) => Task::PutSeries,
             _ => Task::Put,
         })
     }
@@ -165,6 +169,10 @@ impl RangeUser {
                 return (at, RequestBody::KeepAlive { leases });
             }
             Task::Put => put(key),
+            Task::PutSeries => {
+                let values = vec![Bytes::new(); SERIES_PUTS as usize];
+                Op::PutSeries(Box::new(PutSeries::new(key, values, None).expect("it has values")))
+            }
             Task::ReadExpiring => {
                 let query = RangeQuery::new(self.expiring_key(), KeyEnd::Single);
                 let consistency = Consistency::Linearizable;
@@ -289,6 +297,10 @@ impl RangeUser {
             (Task::Put, Reply::Put { revision, previous }, _) => {
                 ctx.record.progress.put(&self.key, revision, ctx.fabric.now());
                 self.known.put(previous.map_or(0, |kv| kv.version), revision)?
+            }
+            (Task::PutSeries, Reply::Put { revision, .. }, _) => {
+                ctx.record.progress.put(&self.key, revision, ctx.fabric.now());
+                self.known.put_series(SERIES_PUTS, revision)?
             }
             (_, Reply::Stream(StreamReply::Published(all)), _) => {
                 self.known.published(all[0].offset)?

@@ -321,6 +321,11 @@ fn expiry_index_that_is_not_split_is_caught() {
 }
 
 #[test]
+fn series_that_stores_only_its_last_put_is_caught() {
+    is_caught_by_script("keys_expire.txt", InjectedBug::SeriesMerged, &["continuity"]);
+}
+
+#[test]
 fn expiry_that_survives_an_overwrite_is_caught() {
     is_caught_by_script("keys_expire.txt", InjectedBug::ExpiryInherited, &["expiry"]);
 }

@@ -5,7 +5,8 @@ use std::cell::Cell;
 use atoll_api::record::TOMBSTONE_BYTES;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, Target,
+    Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, PutSeries, Record, Reply,
+    Target,
 };
 use atoll_base::{Code, Feature, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Tree};
@@ -75,7 +76,7 @@ pub(crate) enum LostPrevious {
     HasOmitted,
 }
 
-/// The changes of one command: all get its revision, each its own `sub`.
+/// The changes of one revision. Each gets its own `sub`.
 pub(super) struct Changes {
     pub(super) revision: Revision,
     pub(super) count: u32,
@@ -95,6 +96,22 @@ impl<'a> KvBatch<'a> {
         Ok(Reply::Put { revision: self.commit(&changes), previous })
     }
 
+    pub(crate) fn put_series(&mut self, series: &PutSeries) -> Result<Reply, Stop> {
+        // A refusal must change nothing (APPLY-2), so all puts are checked before the first is applied.
+        series.puts().try_for_each(|put| self.check_put(&put))?;
+        let expires_at = series.expiry().map(|expiry| expiry.time(self.stamp));
+        let skipped = if injected_bug!(SeriesMerged) { series.puts().count() - 1 } else { 0 };
+        for put in series.puts().skip(skipped) {
+            // The size of the entry does not bound this work, so its budget must (BUDGET-2).
+            self.overlay.charge(PAIR_BYTES + 2 * put.key.len() as u64);
+            let old = self.current(&put.key)?;
+            let mut changes = self.changes();
+            self.do_put(put, expires_at, old, &mut changes)?;
+            self.commit(&changes);
+        }
+        Ok(Reply::Put { revision: self.state.revision, previous: None })
+    }
+
     pub(crate) fn delete(&mut self, delete: &DeleteOp) -> Result<Reply, Stop> {
         check_covers(&self.scope, &delete.key, &delete.end)?;
         let to_delete = self.to_delete(delete)?;
@@ -104,7 +121,7 @@ impl<'a> KvBatch<'a> {
         Ok(Reply::Delete { revision: self.commit(&changes), deleted, previous })
     }
 
-    /// Starts the changes of the next command.
+    /// Starts the changes of the next revision.
     pub(super) fn changes(&self) -> Changes {
         Changes { revision: self.state.revision.next(), count: 0 }
     }

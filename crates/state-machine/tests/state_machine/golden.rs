@@ -176,6 +176,13 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         .chain([("txn for etcd with ranges", Op::EtcdRangeTxn(TxnOp::default()))])
         .chain([("use format 8 rules", Op::History(HistoryOp::UseFormat8Rules))])
         .chain([("commit once with results", commit_with_results())])
+        .chain([("series of puts", series_of_puts())])
+}
+
+fn series_of_puts() -> Op {
+    let values = vec!["a".into(), "bc".into()];
+    let series = atoll_api::PutSeries::new("k".into(), values, Some(atoll_api::Expiry::After(300)));
+    Op::PutSeries(Box::new(series.unwrap()))
 }
 
 /// The commands of format 4 on history and fencing marks.

@@ -21,6 +21,7 @@ mod old_rules;
 mod past;
 mod places;
 mod pull;
+mod put_series;
 mod replicas;
 mod retention;
 mod segments;

@@ -89,7 +89,7 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
     for field in kind.fields() {
         let value = match (field.name(), field.kind()) {
             ("range" | "ttl_ms", _) if kind.name() == "LeaderlessRequest" => continue,
-            ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
+            ("key" | "start" | "lock" | "name" | "values", Kind::Bytes) => Value::Bytes("k".into()),
             ("id", Kind::Bytes) if kind.name() == "StreamPublishJoinRequest" => {
                 Value::Bytes("k".into())
             }

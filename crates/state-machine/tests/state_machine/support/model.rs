@@ -63,6 +63,7 @@ impl Model {
             Op::Load(_)
             | Op::LoadLease(_)
             | Op::ExpiringPut(..)
+            | Op::PutSeries(_)
             | Op::Increment(_)
             | Op::EtcdTxn(_)
             | Op::EtcdRangeTxn(_)
