@@ -46,7 +46,7 @@ pub(crate) fn initial_members(descriptor: &Descriptor, node: NodeId) -> Membersh
 }
 
 /// How the start of a replica's log relates to its state in the engine.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LogStart {
     /// The engine has the state before the log, or the log was never compacted.
     Covered,

@@ -20,6 +20,8 @@ mod queue_monitor;
 mod report;
 mod retire;
 mod split;
+#[cfg(test)]
+mod start_case;
 mod state;
 mod stopped_log;
 mod tasks;
