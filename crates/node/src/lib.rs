@@ -43,7 +43,7 @@
 //! |---|---|---|
 //! | `offline` | Reading the replicas of stopped nodes | |
 //! | `lane` | The event loop | `mod`, `leaderless`, `primary_backup` |
-//! | | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
+//! | | Creating and deleting replicas | `catalog`, `bootstrap`, `start_case`, `retire`, `keyspace_drops` |
 //! | | Slowing heavy writers down | `admission`, with `flow_control` |
 //! | | The order in which replicas catch up | `catch_up_queue` |
 //! | | Changing ranges | `split`, `merge` |

@@ -10,24 +10,26 @@
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
 //! outvote those that have the data. The exception is an initial member that missed the first
 //! descriptor or the split (SHARD-6): it votes if `Lane::has_complete_log`. A replica that lost
-//! its state but not its log votes too: elections compare only logs.
+//! its state but not its log votes too: elections compare only logs. The module `start_case` has
+//! all cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_api::{CHILD_START, Event, EventKind, KeyValue, Record};
+use atoll_api::{Event, EventKind, KeyValue, Record};
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
-use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
+use atoll_raft::{Config, Input, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
 use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::{
     Engine, LogReaderHandle, LogRecord, RecoveredShard, ShardLog, StartReason, StoredLogLoss,
 };
 
-use super::bootstrap::{Configurations, LogStart, is_initial_member, is_witness_of_child};
+use super::bootstrap::{Configurations, is_initial_member, is_witness_of_child};
 use super::merge::MERGED;
+use super::start_case::{EngineState, Facts, Stored};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
@@ -222,44 +224,49 @@ impl Lane {
         (recovered, may_be_lost)
     }
 
-    /// Creates the replica for `descriptor` from its state in the log and the engine.
+    /// Creates the replica for `descriptor` from its state in the log and the engine. The module
+    /// `start_case` decides whether it serves and votes.
     pub(crate) fn create(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
         let shard = descriptor.shard;
         let engine = self.turn.engine.clone();
-        let left = records::replica_tombstone(engine.as_ref(), shard)?;
-        if self.apply_tombstone(&descriptor, left)? {
+        let tombstone = records::replica_tombstone(engine.as_ref(), shard)?;
+        if self.apply_tombstone(&descriptor, tombstone)? {
             return Ok(());
         }
         if descriptor.protocol == Protocol::Leaderless {
             self.open_leaderless(descriptor);
             return Ok(());
         }
+
+        // Read what the log and the engine hold.
         let (mut recovered, may_be_lost) = self.log_of(shard);
-        let has_complete_log = self.has_complete_log(&descriptor, &recovered)?;
+        let has_complete_log = self.has_complete_log(&descriptor, &recovered)?
+            && !(descriptor.parent.is_some() && injected_bug!(MissedSplitCostsVote));
         let damage = recovered.damaged.take();
         if let Some(state) = recovered.hard_state.as_mut().filter(|_| damage.is_some()) {
-            // The lost records may have replaced some of the entries that are left.
+            // The lost records may have replaced some of the entries that are left, so the stored
+            // commit index may count entries that were never committed.
             state.commit = LogIndex::ZERO;
         }
         let recorded = records::held(engine.as_ref(), shard)?;
-        let range = recorded.unwrap_or_else(|| Held::described(&descriptor));
-        let held = self.held(&descriptor, &range)?;
-        let forgot = recovered.forgot;
-        // An interrupted snapshot installation leaves the log and the hard state intact.
-        let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
-        let only_state_lost = unfinished && damage.is_none();
-        let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
-        let missed_start = has_complete_log
-            && (is_empty || unfinished)
-            && !(descriptor.parent.is_some() && injected_bug!(MissedSplitCostsVote));
-        let before_log = recovered.log.first_index().prev();
-        let is_behind = held.as_ref().is_ok_and(|it| it.applied().0 < before_log);
-        let kept_votes = (is_empty || unfinished || is_behind)
-            && (damage.is_none() && left.is_none())
-            && recovered.hard_state.is_some_and(|it| it.log_loss == StoredLogLoss::None);
-        let staged = if only_state_lost { self.unfinished_snapshot(shard)? } else { None };
+        let held = recorded.unwrap_or_else(|| Held::described(&descriptor));
+        let state = self.load_state(&descriptor, &held)?;
+        let hard_state = recovered.hard_state;
+        let stored = Stored {
+            engine: engine_state(&state),
+            is_engine_behind_log: state.as_ref().is_ok_and(|it| it.ends_before(&recovered.log)),
+            is_log_damaged: damage.is_some(),
+            has_complete_log,
+            has_clean_hard_state: hard_state.is_some_and(|it| it.log_loss == StoredLogLoss::None),
+            has_tombstone: tombstone.is_some(),
+        };
+        let is_vote_damaged = may_be_lost || recovered.forgot == StoredLogLoss::Votes;
+        let staged =
+            if stored.can_resume_snapshot() { self.unfinished_snapshot(shard)? } else { None };
+
+        // Make the log continue the engine, and log what the next start has to know.
         let (mut condition, applied, log_state) =
-            self.recover_state(held, damage, left, &mut recovered)?;
+            self.recover_state(state, damage, tombstone, &mut recovered)?;
         if matches!(condition, ReplicaState::Serving(_)) && !may_be_lost {
             super::stopped_log::clear_false_loss(&mut recovered, applied);
         }
@@ -267,64 +274,45 @@ impl Lane {
             atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
-        if missed_start && self.bootstrap_replicas.removed.contains(&shard) {
-            // After a restart only this record shows that the replica has lost no vote.
+        if stored.missed_start() && self.bootstrap_replicas.removed.contains(&shard) {
+            // The descriptor no longer names this initial member, but its group still needs its
+            // vote. After a restart only this record shows that the replica has lost no vote.
             let state = *recovered.hard_state.get_or_insert_default();
             self.turn.sink.batch.records.push(LogRecord::HardState { shard, state });
         }
-        let start_of_log = recovered.log.first_index().prev();
-        let start = match start_of_log {
-            CHILD_START if missed_start => LogStart::Split,
-            _ if is_behind => LogStart::AfterEngine,
-            LogIndex(1..) if unfinished => LogStart::Installing,
-            _ => LogStart::Covered,
-        };
+
+        let before_log = recovered.log.first_index().prev();
         let Configurations { initial, before_log: membership, is_recorded } =
-            self.configurations(&descriptor, start)?;
+            self.configurations(&descriptor, stored.log_start(before_log))?;
         let start = GroupStart { shard, epoch: descriptor.epoch, recovered, membership, applied };
         let Some(group) = self.start_group(&descriptor, start)? else {
+            // The log has turned out to be damaged, which changes the facts.
             return self.create(descriptor);
         };
-        // A log can't be replayed without the initial range, which only the first descriptor has.
-        let lacks_start = is_empty
-            && start_of_log == LogIndex::ZERO
-            && !is_recorded
-            && initial.members.is_empty();
-        let is_uninitialized =
-            lacks_start && left.is_none() || group.core().membership().members.is_empty();
-        // Power failed after the deletion of its state, and before that of its log.
-        let is_deleted =
-            lacks_start && !is_uninitialized && matches!(condition, ReplicaState::Serving(_));
-        if is_deleted {
-            let reason = "its data was deleted after its removal".to_owned();
-            condition = ReplicaState::Rebuilding { reason };
-        }
-        // A replica with state from before its log keeps that reason: it is not new.
-        if is_uninitialized && (is_empty || !is_behind) {
+        let facts = Facts {
+            stored,
+            before_log,
+            is_engine_ahead_of_log: log_state == LogState::Lost,
+            is_state_usable: !matches!(condition, ReplicaState::Rebuilding { .. }),
+            is_vote_damaged,
+            has_base_configuration: is_recorded || !initial.members.is_empty(),
+            knows_members: !group.core().membership().members.is_empty(),
+        };
+
+        if facts.is_new() {
             atoll_base::cov_mark!("a new replica waits for its first snapshot");
-            let reason = "it is new and waits for a snapshot from the leader".to_owned();
-            condition = ReplicaState::Rebuilding { reason };
         }
-        self.record(&descriptor, &initial, left);
-        let forgot = match forgot {
-            StoredLogLoss::Votes => LogLoss::Votes,
-            _ if is_uninitialized || log_state == LogState::Lost || may_be_lost => LogLoss::Votes,
-            StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
-        };
-        let votes =
-            missed_start || kept_votes || is_deleted || only_state_lost && !is_uninitialized;
-        let input = match condition {
-            ReplicaState::Rebuilding { .. } if votes => Input::StateLost,
-            ReplicaState::Rebuilding { .. } => Input::Damaged(forgot),
-            _ => Input::Tick,
-        };
+        if let Some(reason) = facts.rebuild_reason() {
+            condition = ReplicaState::Rebuilding { reason: reason.to_owned() };
+        }
+        self.record(&descriptor, &initial, tombstone);
         let limits = &self.turn.config.limits;
-        let mut replica = Replica::new((descriptor, range), group, condition, limits);
-        replica.is_uninitialized = is_uninitialized;
+        let mut replica = Replica::new(descriptor, held, group, condition, limits);
+        replica.is_uninitialized = facts.is_uninitialized();
         if !is_recorded {
-            replica.mark_unrecorded(start_of_log);
+            replica.mark_unrecorded(before_log);
         }
-        self.start_replica(replica, input, staged);
+        self.start_replica(replica, facts.case().first_input(), staged);
         Ok(())
     }
 
@@ -465,7 +453,7 @@ impl Lane {
     }
 
     /// Loads the replica's state from the engine.
-    fn held(
+    fn load_state(
         &mut self,
         descriptor: &Descriptor,
         held: &Held,
@@ -498,6 +486,20 @@ impl State {
             Self::Machine(state_machine) => (state_machine.applied(), state_machine.applied_term()),
             Self::Witness { applied, term } => (*applied, *term),
         }
+    }
+
+    /// Whether `log` no longer has the entry that follows the last applied one.
+    fn ends_before(&self, log: &ShardLog) -> bool {
+        self.applied().0 < log.first_index().prev()
+    }
+}
+
+fn engine_state(state: &Result<State, MachineError>) -> EngineState {
+    match state {
+        Ok(State::Machine(machine)) if machine.applied() == LogIndex::ZERO => EngineState::Empty,
+        Ok(State::Machine(_) | State::Witness { .. }) => EngineState::Present,
+        Err(MachineError::SnapshotUnfinished { .. }) => EngineState::PartialSnapshot,
+        Err(_) => EngineState::Unreadable,
     }
 }
 

@@ -20,7 +20,6 @@ mod queue_monitor;
 mod report;
 mod retire;
 mod split;
-#[cfg(test)]
 mod start_case;
 mod state;
 mod stopped_log;

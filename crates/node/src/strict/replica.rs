@@ -132,7 +132,8 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn new(
-        (descriptor, held): (Descriptor, Held),
+        descriptor: Descriptor,
+        held: Held,
         mut group: RaftGroup,
         condition: ReplicaState,
         limits: &Limits,

@@ -9,10 +9,22 @@ use super::*;
 const HEADER: &str = "\
 How a replica starts. The tests of `lane::start_case` generate this file.
 
-The columns are the fields of `Stored` and `Facts`. A row holds for every possible combination that
-it matches, and every possible combination matches a row. Rows overlap only if their results are
-equal. `is_possible` in the tests says which combinations contradict themselves. The column `log`
-says where the log begins: at the first entry, at the split that created the shard, or later.
+A row holds for every possible combination of facts that it matches, and every possible combination
+matches a row. Rows overlap only if their results are equal. `is_possible` in the tests says which
+combinations contradict themselves. The columns are the fields of `Stored` and `Facts`:
+
+engine        what the engine holds; `partial` is a part of a snapshot
+behind        the engine ends before the log begins
+damaged       records of the shard are, or may be, missing from the log
+complete      an initial member's log has all that it ever logged
+clean         the log has a hard state, which records no loss
+tombstone     the node was removed from the shard earlier
+log           the log begins at the first entry, at the split that created the shard, or later
+ahead         the engine has an entry that the log has lost
+usable        the engine can be read, and an undamaged log continues it
+vote_damaged  the lost records may include the latest term and vote
+base          the initial configuration or an applied one is known
+members       the Raft group has found members
 ";
 
 const FLAG: &[&str] = &["no", "yes"];
@@ -124,6 +136,13 @@ fn cover(inside: &[Combination], outside: &[Combination]) -> Vec<Pattern> {
         uncovered.retain(|combination| !matches(&best, combination));
         chosen.push(best);
     }
+    // Later patterns may together cover all that an earlier one was chosen for.
+    for candidate in chosen.clone() {
+        let others: Vec<Pattern> = chosen.iter().copied().filter(|it| *it != candidate).collect();
+        if inside.iter().all(|it| others.iter().any(|other| matches(other, it))) {
+            chosen = others;
+        }
+    }
     chosen.sort_unstable();
     chosen
 }
@@ -196,86 +215,4 @@ fn replica_with_lost_log_records_never_counts_as_having_its_log() {
             assert!(matches!(input, Input::Damaged(LogLoss::Votes)), "{facts:?}");
         }
     }
-}
-
-/// The expressions of `Lane::create`, on all combinations, including the impossible ones.
-#[test]
-fn decisions_equal_the_expressions_of_create() {
-    use atoll_storage::StoredLogLoss;
-    let mut compared = 0;
-    for combination in combinations() {
-        for forgot in [StoredLogLoss::None, StoredLogLoss::Entries, StoredLogLoss::Votes] {
-            for bits in 0..16 {
-                let [may_be_lost, is_recorded, has_initial, is_witness] =
-                    [1, 2, 4, 8].map(|bit| bits & bit != 0);
-                let new = facts(combination);
-                // One value holds the engine's state, so it can't be a witness's and also empty.
-                if new.is_vote_damaged != (forgot == StoredLogLoss::Votes || may_be_lost)
-                    || new.has_base_configuration != (is_recorded || has_initial)
-                    || is_witness && new.stored.engine != EngineState::Present
-                {
-                    continue;
-                }
-                compared += 1;
-                let has_complete_log = new.stored.has_complete_log;
-                let damage = new.stored.is_log_damaged.then_some(());
-                let left = new.stored.has_tombstone.then_some(());
-                let unfinished = new.stored.engine == EngineState::PartialSnapshot;
-                let is_empty = new.stored.engine == EngineState::Empty;
-                let is_behind = new.stored.is_engine_behind_log;
-                let start_of_log = new.before_log;
-                let is_serving = new.is_state_usable && !is_witness;
-
-                let only_state_lost = unfinished && damage.is_none();
-                let missed_start = has_complete_log && (is_empty || unfinished);
-                let kept_votes = (is_empty || unfinished || is_behind)
-                    && (damage.is_none() && left.is_none())
-                    && new.stored.has_clean_hard_state;
-                let start = match start_of_log {
-                    CHILD_START if missed_start => LogStart::Split,
-                    _ if is_behind => LogStart::AfterEngine,
-                    LogIndex(1..) if unfinished => LogStart::Installing,
-                    _ => LogStart::Covered,
-                };
-                let lacks_start =
-                    is_empty && start_of_log == LogIndex::ZERO && !is_recorded && !has_initial;
-                let is_uninitialized = lacks_start && left.is_none() || !new.knows_members;
-                let is_deleted = lacks_start && !is_uninitialized && is_serving;
-                let mut reason = None;
-                if is_deleted {
-                    reason = Some("its data was deleted after its removal");
-                }
-                let is_marked_new = is_uninitialized && (is_empty || !is_behind);
-                if is_marked_new {
-                    reason = Some("it is new and waits for a snapshot from the leader");
-                }
-                let forgot = match forgot {
-                    StoredLogLoss::Votes => LogLoss::Votes,
-                    _ if is_uninitialized || new.is_engine_ahead_of_log || may_be_lost => {
-                        LogLoss::Votes
-                    }
-                    StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
-                };
-                let votes = missed_start
-                    || kept_votes
-                    || is_deleted
-                    || only_state_lost && !is_uninitialized;
-                let input = match !new.is_state_usable || reason.is_some() {
-                    true if votes => Input::StateLost,
-                    true => Input::Damaged(forgot),
-                    false => Input::Tick,
-                };
-
-                assert_eq!(new.stored.can_resume_snapshot(), only_state_lost, "{new:?}");
-                assert_eq!(new.stored.missed_start(), missed_start, "{new:?}");
-                assert_eq!(new.stored.log_start(start_of_log), start, "{new:?}");
-                assert_eq!(new.is_uninitialized(), is_uninitialized, "{new:?}");
-                assert_eq!(new.is_new(), is_marked_new, "{new:?}");
-                assert_eq!(new.rebuild_reason(), reason, "{new:?}");
-                let new_input = new.case().first_input();
-                assert_eq!(format!("{new_input:?}"), format!("{input:?}"), "{new:?}");
-            }
-        }
-    }
-    assert_eq!(compared, 92_160);
 }
