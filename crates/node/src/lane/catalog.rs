@@ -29,7 +29,7 @@ use atoll_storage::{
 
 use super::bootstrap::{Configurations, is_initial_member, is_witness_of_child};
 use super::merge::MERGED;
-use super::start_case::{EngineState, Facts, Stored};
+use super::start_case::{EngineState, Facts, HardStateRecord, Stored};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
@@ -251,13 +251,12 @@ impl Lane {
         let recorded = records::held(engine.as_ref(), shard)?;
         let held = recorded.unwrap_or_else(|| Held::described(&descriptor));
         let state = self.load_state(&descriptor, &held)?;
-        let hard_state = recovered.hard_state;
         let stored = Stored {
             engine: engine_state(&state),
             is_engine_behind_log: state.as_ref().is_ok_and(|it| it.ends_before(&recovered.log)),
             is_log_damaged: damage.is_some(),
             has_complete_log,
-            has_clean_hard_state: hard_state.is_some_and(|it| it.log_loss == StoredLogLoss::None),
+            hard_state: hard_state_record(&recovered),
             has_tombstone: tombstone.is_some(),
         };
         let is_vote_damaged = may_be_lost || recovered.forgot == StoredLogLoss::Votes;
@@ -500,6 +499,14 @@ fn engine_state(state: &Result<State, MachineError>) -> EngineState {
         Ok(State::Machine(_) | State::Witness { .. }) => EngineState::Present,
         Err(MachineError::SnapshotUnfinished { .. }) => EngineState::PartialSnapshot,
         Err(_) => EngineState::Unreadable,
+    }
+}
+
+fn hard_state_record(recovered: &RecoveredShard) -> HardStateRecord {
+    match recovered.hard_state.map(|state| state.log_loss) {
+        None => HardStateRecord::Missing,
+        Some(StoredLogLoss::None) => HardStateRecord::Clean,
+        Some(StoredLogLoss::Entries | StoredLogLoss::Votes) => HardStateRecord::Loss,
     }
 }
 

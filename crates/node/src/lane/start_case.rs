@@ -28,6 +28,17 @@ pub(super) enum EngineState {
     Unreadable,
 }
 
+/// What the log's hard state says about the replica's past.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum HardStateRecord {
+    /// The log has none. The replica never voted or acknowledged, or its log was deleted or lost.
+    Missing,
+    /// It records no loss.
+    Clean,
+    /// It records a loss of entries or votes, from which the replica has not recovered yet.
+    Loss,
+}
+
 /// What the log and the engine hold of a replica, before its start changes either.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stored {
@@ -39,8 +50,7 @@ pub(super) struct Stored {
     /// This node is an initial member of the shard, and its log has all that it ever logged for the
     /// shard (`Lane::has_complete_log`). The log may be empty.
     pub(super) has_complete_log: bool,
-    /// The log has a hard state, and that records no earlier loss of entries or votes.
-    pub(super) has_clean_hard_state: bool,
+    pub(super) hard_state: HardStateRecord,
     /// This node was removed from the shard earlier, and has at least begun to delete that replica.
     pub(super) has_tombstone: bool,
 }
@@ -131,7 +141,15 @@ impl Stored {
         let lacks_state = self.has_no_state() || self.is_engine_behind_log;
         // The log of a removed replica is deleted, so this one may not have all earlier votes.
         let is_log_intact = !self.is_log_damaged && !self.has_tombstone;
-        lacks_state && is_log_intact && self.has_clean_hard_state
+        lacks_state && is_log_intact && self.hard_state == HardStateRecord::Clean
+    }
+
+    /// Whether the replica was removed, and its log has not been deleted yet.
+    fn has_log_from_before_removal(&self) -> bool {
+        // Known members don't show that. If the engine is lost during the deletion, the copy of
+        // its records still supplies them. A replica that voted with its empty log could then
+        // elect a member that lacks committed entries.
+        self.has_tombstone && self.hard_state != HardStateRecord::Missing
     }
 }
 
@@ -162,8 +180,8 @@ impl Facts {
     /// Whether the replica lacks what its log builds on: the members, or the shard's first range.
     /// It may still vote, if its [`StartCase`] says so.
     pub(super) fn is_uninitialized(&self) -> bool {
-        let never_had_state = self.lacks_initial_range() && !self.stored.has_tombstone;
-        never_had_state || !self.knows_members
+        let starts_anew = self.lacks_initial_range() && !self.stored.has_log_from_before_removal();
+        starts_anew || !self.knows_members
     }
 
     /// Why the replica waits for a snapshot, if the comparison of its engine with its log does not
@@ -195,9 +213,8 @@ impl Facts {
     }
 
     fn is_state_deleted(&self) -> bool {
-        // Without a configuration in the engine, the members can come from the remaining log.
-        let has_kept_log = self.knows_members && self.is_state_usable;
-        self.stored.has_tombstone && self.lacks_initial_range() && has_kept_log
+        let is_log_usable = self.knows_members && self.is_state_usable;
+        self.stored.has_log_from_before_removal() && self.lacks_initial_range() && is_log_usable
     }
 }
 

@@ -15,6 +15,7 @@ use atoll_storage::{Engine, MemEngine};
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
+const FOUR: NodeId = NodeId(4);
 
 fn cluster(log_keep_entries: u64) -> Cluster {
     let persist_interval = SECOND;
@@ -208,4 +209,58 @@ fn write_that_the_engine_refuses_is_not_acknowledged_and_returns_from_the_log() 
     cluster.crash(node);
     cluster.start(node);
     assert_eq!(cluster.get(DATA, "key"), Some("new".into()));
+}
+
+/// The copy of its records still has its members, but its log is deleted.
+#[test]
+fn removed_replica_that_loses_its_engine_while_it_is_deleted_returns_without_a_vote() {
+    let mut cluster = cluster(1000);
+    cluster.join(4);
+    cluster.settle(DATA);
+    cluster.run(3 * SECOND);
+    // Node 1 misses a write, and the replacement of node 3 by node 4.
+    cluster.crash(ONE);
+    cluster.put(DATA, "a", "1");
+    cluster.change(|catalog| members::add(catalog, DATA, FOUR, Role::Learner));
+    cluster.settle(DATA);
+    cluster.change(|catalog| members::promote(catalog, DATA, FOUR));
+    cluster.settle(DATA);
+    cluster.change(|catalog| members::remove(catalog, DATA, THREE));
+    let confirmed = cluster.settle(DATA);
+    cluster.run(SECOND);
+
+    // The log drops the shard once the tombstone is in the copy. The engine is lost before the
+    // next copy, which would no longer have the replica's records.
+    let retire = cluster.call(THREE, DATA, RequestBody::Retire(confirmed));
+    let copy_now =
+        |cluster: &Cluster| RecordsCopy::of(cluster.nodes[&THREE].engine.view().as_ref()).unwrap();
+    let before = copy_now(&cluster);
+    while copy_now(&cluster) == before {
+        assert!(cluster.round());
+    }
+    let copy = copy_now(&cluster);
+    cluster.answer(retire).unwrap();
+    cluster.crash(THREE);
+    cluster.nodes.get_mut(&THREE).unwrap().engine = MemEngine::default();
+    cluster.nodes[&THREE].engine.write(copy.restore()).unwrap();
+    cluster.start(THREE);
+    cluster.run(5 * SECOND);
+
+    // Node 3 is added again, but hears only from node 1, which still takes it for a voter.
+    cluster.loses =
+        Box::new(|from, to, message| message.shard == DATA && to == THREE && from != ONE);
+    cluster.change(|catalog| members::add(catalog, DATA, THREE, Role::Learner));
+    cluster.run(SECOND);
+    assert!(cluster.has_replica(THREE, DATA));
+    cluster.crash(TWO);
+    cluster.crash(FOUR);
+    cluster.start(ONE);
+    cluster.run(5 * SECOND);
+    assert_eq!(cluster.status(ONE, DATA).leader, None, "node 1 lacks a committed write");
+
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.start(TWO);
+    cluster.start(FOUR);
+    assert_rebuilt(&mut cluster, DATA);
+    assert_eq!(cluster.get(DATA, "a").unwrap(), "1");
 }

@@ -17,7 +17,7 @@ engine        what the engine holds; `partial` is a part of a snapshot
 behind        the engine ends before the log begins
 damaged       records of the shard are, or may be, missing from the log
 complete      an initial member's log has all that it ever logged
-clean         the log has a hard state, which records no loss
+hard_state    the log's hard state is missing, records no loss, or records one
 tombstone     the node was removed from the shard earlier
 log           the log begins at the first entry, at the split that created the shard, or later
 ahead         the engine has an entry that the log has lost
@@ -35,7 +35,7 @@ const COLUMNS: [(&str, &[&str]); 12] = [
     ("behind", FLAG),
     ("damaged", FLAG),
     ("complete", FLAG),
-    ("clean", FLAG),
+    ("hard_state", &["missing", "clean", "loss"]),
     ("tombstone", FLAG),
     ("log", &["first", "split", "later"]),
     ("ahead", FLAG),
@@ -53,6 +53,7 @@ type Pattern = [Option<usize>; COLUMNS.len()];
 
 fn facts(combination: Combination) -> Facts {
     use EngineState::{Empty, PartialSnapshot, Present, Unreadable};
+    use HardStateRecord::{Clean, Loss, Missing};
     let is_set = |column: usize| combination[column] == 1;
     Facts {
         stored: Stored {
@@ -60,7 +61,7 @@ fn facts(combination: Combination) -> Facts {
             is_engine_behind_log: is_set(1),
             is_log_damaged: is_set(2),
             has_complete_log: is_set(3),
-            has_clean_hard_state: is_set(4),
+            hard_state: [Missing, Clean, Loss][combination[4]],
             has_tombstone: is_set(5),
         },
         before_log: [LogIndex::ZERO, CHILD_START, CHILD_START.next()][combination[6]],
@@ -98,6 +99,7 @@ fn is_possible(facts: &Facts) -> bool {
         && implies(facts.is_engine_ahead_of_log, stored.engine == EngineState::Present)
         && implies(facts.is_engine_ahead_of_log, !stored.is_engine_behind_log)
         && implies(stored.has_complete_log, !stored.is_log_damaged && !stored.has_tombstone)
+        && implies(stored.has_complete_log, stored.hard_state != HardStateRecord::Loss)
         && implies(facts.is_vote_damaged, stored.is_log_damaged)
         && facts.is_state_usable == (is_readable && !has_gap && !stored.is_log_damaged)
 }
