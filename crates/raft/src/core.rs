@@ -57,7 +57,9 @@ pub struct RaftCore {
     pub(crate) leader: Option<NodeId>,
 
     pub(crate) log: RaftLog,
+    /// The configurations in the log, and the one before it.
     pub(crate) history: History,
+    /// The writes that the driver has not yet reported as durable.
     pub(crate) writes: Writes,
     /// The highest index known to be committed.
     pub(crate) commit: LogIndex,
@@ -66,13 +68,16 @@ pub struct RaftCore {
     pub(crate) applied: LogIndex,
     /// See [`HardState::log_generation`].
     pub(crate) log_generation: u64,
+    /// What this replica may have lost, until its recovery ends. It is part of the hard state.
     pub(crate) log_loss: LogLoss,
     /// The log is unusable until a snapshot replaces it.
     pub(crate) log_is_lost: bool,
     pub(crate) recovery: RecoveryProgress,
-    /// The term at the start. In later ones, `verified` covers all acknowledgements.
+    /// The term when this core was created. In that term, the replica may have acknowledged entries
+    /// before its restart. In later terms, `verified` covers all that it has acknowledged.
     pub(crate) stored_term: Term,
-    /// The log generation at the start. The disk can't have lost writes of later ones.
+    /// The log generation when this core was created. Only a restart loses writes, so the disk
+    /// can't have lost any of a later generation.
     pub(crate) stored_generation: u64,
     pub(crate) state: StateHealth,
     /// It may lead although its state is lost (`interim`).
@@ -87,21 +92,25 @@ pub struct RaftCore {
     pub(crate) timeout: Duration,
     /// Without a leader: the term of the last election, and the time of its last known step.
     pub(crate) election_step: Option<(Term, Time)>,
-    /// Follower: the last index known to match the leader's log, and the last one acknowledged.
+    /// Follower: the last index that is known to match the log of this term's leader. A new term
+    /// resets it, since the new leader may have other entries.
     pub(crate) verified: LogIndex,
+    /// Follower: the last index that it has acknowledged to this term's leader.
     pub(crate) acknowledged: LogIndex,
     pub(crate) forwarded: ForwardedReads,
 
-    /// Candidate: the votes received, and the write that makes its own vote durable.
+    /// Candidate or pre-candidate: the first response of each voter.
     pub(crate) votes: BTreeMap<NodeId, VoteDecision>,
+    /// Candidate: the write that makes its own vote durable. That vote counts only afterwards.
     pub(crate) vote_write: Option<u64>,
 
     /// Leader: the progress of every other member, sorted by node.
     pub(crate) progress: Vec<(NodeId, Progress)>,
     /// Leader: the first entry of its term (thesis 6.4).
     pub(crate) term_start: LogIndex,
-    /// Batches proposed and not committed: last index and bytes.
+    /// Leader: the last index and the bytes of each batch that is proposed and not committed.
     pub(crate) proposed: VecDeque<(LogIndex, usize)>,
+    /// The sum of those bytes, which `Config::uncommitted_bytes_max` limits.
     pub(crate) proposed_bytes: usize,
     pub(crate) reads: Reads,
     pub(crate) heartbeat_deadline: Option<Time>,
@@ -121,6 +130,7 @@ pub struct RaftCore {
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
     pub(crate) coalescing: Coalescing,
+    /// Whether new followers begin with [`Progress::is_replay_limited`].
     pub(crate) limits_replays: bool,
     /// Nodes that the driver has reported as down.
     pub(crate) down: BTreeSet<NodeId>,
@@ -148,8 +158,8 @@ impl RaftCore {
         log: &dyn LogReader,
     ) -> Result<Self, ReadError> {
         config.check().expect("the driver validates the settings first");
-        let (first, last) = (log.first_index(), log.last_index());
-        let prev = first.prev();
+        let prev = log.first_index().prev();
+        let last = log.last_index();
         let mut view = RaftLog::new(prev, log.term(prev)?, config.tail_bytes_max);
         let mut history = History::new(prev, membership);
         load(log, &mut view, &mut history)?;
@@ -157,7 +167,10 @@ impl RaftCore {
             let reason = format!("the log ends there, {applied} is applied");
             return Err(ReadError::Damaged { index: last, reason });
         }
-        let (applied, term) = (applied.max(prev), hard_state.term.max(view.last_term()));
+        let applied = applied.max(prev);
+        // The log may end in a later term than the hard state has. A vote holds only for its own
+        // term.
+        let term = hard_state.term.max(view.last_term());
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
         // Mix in values that change between restarts, in case the driver reuses its seed.
         let seed = config.seed ^ now.0.rotate_left(32) ^ term.0.rotate_left(17) ^ last.0;
@@ -275,6 +288,8 @@ impl RaftCore {
         if !self.check_term(t, from, term, &body) {
             return;
         }
+        // A pre-vote is answered as usual, since it changes no term or vote. Its ballot shows the
+        // loss.
         if self.log_is_lost && !matches!(body, Body::PreVote { .. }) {
             return self.on_message_without_log(t, from, body);
         }
@@ -336,11 +351,14 @@ impl RaftCore {
                 | Body::PreVoteReply {
                     ballot: VoteDecision::Granted | VoteDecision::GrantedTermOnly,
                 } => return true,
+                // While a leader may be alive, a candidate does not even raise the term (thesis
+                // 4.2.3), unless that leader has asked it to take over.
                 Body::Vote { transfer, .. } if !*transfer && self.is_protected(t.now) => {
                     atoll_base::cov_mark!("a vote was refused to protect the leader");
                     self.wake_for(t, from, body);
                     return false;
                 }
+                // Only a leader sends these, so the sender leads the new term.
                 Body::Append { .. }
                 | Body::Heartbeat { .. }
                 | Body::Snapshot { .. }
@@ -382,13 +400,18 @@ impl RaftCore {
             self.recorded = current;
         }
         if let Some(write) = &mut t.out.write {
-            (write.term, write.index) = (self.log.last_term(), self.log.last());
+            write.term = self.log.last_term();
+            write.index = self.log.last();
             self.writes.seal(write.term, write.index);
         }
         // This step's entries must stay cached: the driver's log does not have them yet.
-        let new = t.out.write.as_ref().and_then(|w| w.entries.first()).map(|e| e.index.prev());
-        let settled = self.progress.iter().map(|(_, progress)| progress.matched).min();
-        self.log.trim(new.unwrap_or(self.log.last()), settled.unwrap_or(self.log.last()));
+        let first_written = t.out.write.as_ref().and_then(|write| write.entries.first());
+        let last_stored = first_written.map_or(self.log.last(), |entry| entry.index.prev());
+        // Entries that every follower has are not about to be read, so they leave the cache sooner.
+        let matched_by_all = self.progress.iter().map(|(_, progress)| progress.matched).min();
+        self.log.trim(last_stored, matched_by_all.unwrap_or(self.log.last()));
+        // Only durable entries are applied, so that the applied index never lies beyond the log
+        // after a crash.
         let may_apply = self.durable_commit();
         if may_apply > self.apply_limit && self.has_state() {
             self.apply_limit = may_apply;
@@ -399,13 +422,12 @@ impl RaftCore {
 
     /// The current hard state, without the commit index.
     fn hard_state(&self) -> HardState {
-        let (log_generation, log_loss) = (self.log_generation, self.log_loss);
         HardState {
             term: self.term,
             vote: self.vote,
             commit: LogIndex::ZERO,
-            log_generation,
-            log_loss,
+            log_generation: self.log_generation,
+            log_loss: self.log_loss,
         }
     }
 
@@ -428,8 +450,12 @@ impl RaftCore {
         self.send_message_after(t, self.message(to, body));
     }
 
-    /// As [`Self::send_after`].
+    /// As [`Self::send_after`]. If many writes are pending and this step has none, the message is
+    /// dropped. A leader repeats its probes while this disk hangs, and each response would wait in
+    /// memory.
     pub(crate) fn send_message_after(&mut self, t: &mut StepContext<'_>, message: Message) {
+        // A changed hard state is written only at the end of the step, but the message must wait
+        // for it.
         let has_write = self.recorded != self.hard_state() || t.out.write.is_some();
         if !has_write && self.writes.is_empty() {
             t.out.messages.push(message);
@@ -461,6 +487,7 @@ impl RaftCore {
                 self.commit
             );
             self.log.truncate(first);
+            // A configuration is in force from its append on, so it ends with its entry (RAFT-9).
             if !injected_bug!(self.config, KeepCutMembers) {
                 self.history.truncate(first);
             }

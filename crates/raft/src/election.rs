@@ -57,6 +57,7 @@ impl RaftCore {
         if term > self.term {
             self.term = term;
             self.vote = None;
+            // These were relative to the log of the last term's leader.
             self.verified = LogIndex::ZERO;
             self.acknowledged = LogIndex::ZERO;
             self.recovery = RecoveryProgress::default();
@@ -108,8 +109,8 @@ impl RaftCore {
     }
 
     pub(crate) fn on_campaign(&mut self, t: &mut StepContext<'_>) {
-        let is_free = matches!(self.role, CoreRole::Follower | CoreRole::PreCandidate);
-        if is_free && self.leader.is_none() && !self.config.primary_backup {
+        let may_begin = matches!(self.role, CoreRole::Follower | CoreRole::PreCandidate);
+        if may_begin && self.leader.is_none() && !self.config.primary_backup {
             self.pre_campaign(t);
         }
     }
@@ -128,6 +129,8 @@ impl RaftCore {
             // so depose the leader that the others elect meanwhile.
             return self.restart_election_timer(t.now);
         }
+        // A vote needs two syncs in a row. If those take longer than the timeout, each election
+        // would begin before the last one has ended, and none would succeed.
         if self.is_election_waiting_for_disks(t.now) {
             atoll_base::cov_mark!("an election got more time for slow disks");
             return self.restart_election_timer(t.now);
@@ -157,7 +160,8 @@ impl RaftCore {
         t: &mut StepContext<'_>,
         nodes: impl IntoIterator<Item = NodeId>,
     ) {
-        let (last_index, last_term) = (self.log.last(), self.log.last_term());
+        let last_index = self.log.last();
+        let last_term = self.log.last_term();
         for to in nodes {
             let message = self.message(to, Body::PreVote { last_index, last_term });
             t.out.messages.push(Message { term: self.term.next(), ..message });
@@ -187,7 +191,8 @@ impl RaftCore {
         // Otherwise a restarted candidate could win with votes for a log that it has lost.
         self.vote_write = Some(self.open_write(t).id);
         let transfer = cause == Cause::Transfer;
-        let (last_index, last_term) = (self.log.last(), self.log.last_term());
+        let last_index = self.log.last();
+        let last_term = self.log.last_term();
         for to in self.other_voters() {
             self.send_after(t, to, Body::Vote { last_index, last_term, transfer });
         }
@@ -195,7 +200,7 @@ impl RaftCore {
 
     /// Counts the candidate's own vote once it is durable.
     pub(crate) fn own_vote_written(&mut self, t: &mut StepContext<'_>, write: u64) {
-        if self.vote_write.is_some_and(|w| w <= write) {
+        if self.vote_write.is_some_and(|vote_write| vote_write <= write) {
             self.vote_write = None;
             self.note_election_step(self.term, t.now);
             self.votes.insert(self.config.id, VoteDecision::Granted);
@@ -211,30 +216,35 @@ impl RaftCore {
         last_index: LogIndex,
         last_term: Term,
     ) {
-        let free = term > self.term || (self.leader.is_none() && self.vote.is_none());
-        let knows = free && self.log_loss != LogLoss::Votes;
+        let is_term_open = term > self.term || (self.leader.is_none() && self.vote.is_none());
+        // A replica that may have forgotten a vote gives none, so it promises none either.
+        let could_vote = is_term_open && self.log_loss != LogLoss::Votes;
         let granted = match self.config.primary_backup {
             true => !self.objects_to_takeover(t.now),
             false => {
-                knows && !self.is_protected(t.now) && self.is_up_to_date(last_index, last_term)
+                could_vote && !self.is_protected(t.now) && self.is_up_to_date(last_index, last_term)
             }
         };
         let ballot = self.ballot(granted);
         let mut message = self.message(from, Body::PreVoteReply { ballot });
         if granted {
+            // A grant names the term that was asked for. A refusal keeps this replica's term, from
+            // which a sender that is behind learns it.
             message.term = term;
-        } else if !free || self.is_protected(t.now) {
+        } else if !is_term_open || self.is_protected(t.now) {
             atoll_base::cov_mark!("a pre-vote was refused to protect the leader or a vote");
         } else {
             atoll_base::cov_mark!("a pre-vote was refused to a log that is behind");
             self.on_candidate_behind();
         }
         if granted && !self.config.primary_backup {
-            // A replica whose disk hangs could not vote. Its pre-vote would let a candidate that
-            // can't win raise the term again and again, and so keep the others from campaigning.
+            // The grant waits for the pending writes, because a replica whose disk hangs could not
+            // vote. Its pre-vote would let a candidate that can't win raise the term again and
+            // again, and so keep the others from campaigning.
             self.send_message_after(t, message);
-            // Only the first request counts, because its sender may never receive a response.
-            if self.election_step.is_none_or(|(of, _)| of < term) {
+            // Only the first request for a term counts as progress of the election. Its sender may
+            // never receive a response, and would then repeat it for ever.
+            if self.election_step.is_none_or(|(noted_term, _)| noted_term < term) {
                 self.note_election_step(term, t.now);
             }
         } else {
@@ -261,6 +271,8 @@ impl RaftCore {
         term: Term,
         ballot: VoteDecision,
     ) {
+        // A grant carries the next term, and a refusal the voter's own. Other terms belong to
+        // earlier campaigns.
         let expected = if ballot.is_yes() { self.term.next() } else { self.term };
         if self.role == CoreRole::PreCandidate && term == expected {
             self.votes.entry(from).or_insert(ballot);
@@ -393,17 +405,23 @@ impl RaftCore {
         let half = min.as_nanos() as u64 / 2;
         let membership = self.membership();
         let mine = membership.priority(self.config.id);
-        let voters = || membership.members.iter().filter(|(_, r)| r.votes()).map(|(n, _)| *n);
-        let highest = voters().map(|n| membership.priority(n)).max().unwrap_or(0);
-        let lowest = voters().map(|n| membership.priority(n)).min().unwrap_or(0);
-        let (from, to) = match (highest == lowest, mine == highest) {
-            (true, _) => (0, 2 * half),
-            (false, true) => (0, half),
-            (false, false) => (half, 2 * half),
+        let priorities = || {
+            let voters = membership.members.iter().filter(|(_, role)| role.votes());
+            voters.map(|(node, _)| membership.priority(*node))
+        };
+        let highest = priorities().max().unwrap_or(0);
+        let lowest = priorities().min().unwrap_or(0);
+        let is_preferred = highest != lowest && mine == highest;
+        let (from, to) = if highest == lowest {
+            (0, 2 * half)
+        } else if is_preferred {
+            (0, half)
+        } else {
+            (half, 2 * half)
         };
         let drawn = min + Duration::from_nanos(self.rng.range(from, to));
-        let is_first = self.term == Term::ZERO && highest != lowest && mine == highest;
-        if !is_first {
+        let starts_early = self.term == Term::ZERO && is_preferred;
+        if !starts_early {
             return drawn;
         }
         let doublings = self.counters.pre_campaigns.min(10) as u32;

@@ -29,9 +29,12 @@ impl RaftCore {
             return ProposalOutcome::NotLeader { leader: self.leader };
         }
         let bytes: usize = payloads.iter().map(|p| p.len() + ENTRY_OVERHEAD).sum();
-        let full = self.proposed_bytes > 0
+        // Without uncommitted entries any proposal is accepted, even one above the limit.
+        let is_full = self.proposed_bytes > 0
             && self.proposed_bytes + bytes > self.config.uncommitted_bytes_max;
-        if full || self.interim || self.transfer.is_some() {
+        // An interim leader only passes its log on. During a transfer the log must not grow, so
+        // that the target can catch up (thesis 3.10).
+        if is_full || self.interim || self.transfer.is_some() {
             atoll_base::cov_mark!("a proposal was refused");
             self.counters.proposals_refused += 1;
             return ProposalOutcome::Refused;
@@ -50,7 +53,8 @@ impl RaftCore {
         payloads: Vec<Bytes>,
         memberships: Vec<(LogIndex, Membership)>,
     ) {
-        let (term, mut index) = (self.term, self.log.last());
+        let term = self.term;
+        let mut index = self.log.last();
         let mut bytes = 0;
         let mut entries = Vec::with_capacity(payloads.len());
         for payload in payloads {
@@ -87,9 +91,10 @@ impl RaftCore {
         loop {
             // A failed log read makes the leader step down, which clears `progress`.
             let Some((_, progress)) = self.progress.get(at) else { return };
-            let is_limited = progress.is_replay_limited
-                && !(progress.is_witness || self.interim)
-                && progress.next < self.log.first_cached().min(self.commit.next());
+            // A replay sends committed entries that have to be read from the disk.
+            let is_replay = || progress.next < self.log.first_cached().min(self.commit.next());
+            let is_exempt = progress.is_witness || self.interim;
+            let is_limited = progress.is_replay_limited && !is_exempt && is_replay();
             let limit = if is_limited { knobs::limited_replay_bytes() } else { usize::MAX };
             let bytes_max = self.config.append_bytes_max.min(limit);
             match progress.state {
@@ -102,10 +107,10 @@ impl RaftCore {
                     return;
                 }
                 SendState::Replicate => {
-                    let (messages, bytes) =
-                        (self.config.inflight_messages_max, self.config.inflight_bytes_max);
-                    let limit = self.sendable(self.progress[at].0);
-                    if progress.next > limit || progress.window.is_full(messages, bytes) {
+                    let has_sent_all = progress.next > self.sendable(self.progress[at].0);
+                    let messages_max = self.config.inflight_messages_max;
+                    let inflight_bytes_max = self.config.inflight_bytes_max;
+                    if has_sent_all || progress.window.is_full(messages_max, inflight_bytes_max) {
                         return;
                     }
                     if !self.send_append(t, at, bytes_max) {
@@ -119,7 +124,8 @@ impl RaftCore {
     /// Sends one append of at most `bytes_max`; 0 sends an empty one. Returns `false` if the
     /// follower needs a snapshot or the log can't be read.
     fn send_append(&mut self, t: &mut StepContext<'_>, at: usize, bytes_max: usize) -> bool {
-        let (node, next) = (self.progress[at].0, self.progress[at].1.next);
+        let node = self.progress[at].0;
+        let next = self.progress[at].1.next;
         let limit = self.sendable(node);
         let prev_index = next.prev();
         let Some(prev_term) = self.log.term(prev_index) else {
@@ -151,6 +157,7 @@ impl RaftCore {
         }
         let end = entries.last().map_or(prev_index, |e| e.index);
         let progress = &mut self.progress[at].1;
+        // The follower commits no further than this append shows its log to match.
         progress.commit_sent = progress.commit_sent.max(self.commit.min(end));
         progress.probe_at = t.now.after(self.config.heartbeat_interval);
         if progress.state == SendState::Replicate && end > prev_index {
@@ -212,6 +219,9 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let last = self.log.last();
         let known = self.progress[at].1.log_generation;
+        // The follower has lost its log since it sent this, or has lost the generation with its
+        // log. The acknowledgement does not count. In the second case the follower must learn the
+        // known generation, or its reports would be taken for late messages for good.
         if log_generation < known && !injected_bug!(self.config, OldGenerationCounts) {
             return self.send_generation(t, from, known);
         }
@@ -223,19 +233,21 @@ impl RaftCore {
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
         progress.observe_generation(log_generation, last);
-        let advanced = progress.advance(matched);
-        let resumes = match progress.state {
+        let has_advanced = progress.advance(matched);
+        // Appends are pipelined again once the probe has succeeded, or the log has the entry that
+        // the follower needs next.
+        let can_replicate = match progress.state {
             SendState::Probe { .. } => matched.next() >= progress.next,
             SendState::Snapshot => matched.next() >= first,
             SendState::Replicate => false,
         };
-        if resumes {
+        if can_replicate {
             if progress.state == SendState::Snapshot {
                 atoll_base::cov_mark!("a follower left the snapshot state by an acknowledgement");
             }
             progress.become_replicate();
         }
-        if advanced {
+        if has_advanced {
             progress.probe_at = t.now.after(interval);
             self.maybe_commit(t);
             self.send_to_witnesses(t);
@@ -272,20 +284,22 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
-        let stale = match progress.state {
+        let is_outdated = match progress.state {
             SendState::Snapshot => true,
             SendState::Replicate => false,
             SendState::Probe { .. } => prev_index != progress.next.prev(),
         };
-        // No probe begins before `matched`, so the next one would only be rejected again.
-        if stale || prev_index <= progress.matched {
+        // A follower that rejects what it has matched may have lost writes. No probe begins before
+        // `matched`, so the next one would be rejected too, in a loop without a pause. The follower
+        // notices such a loss from a heartbeat, and reports it.
+        if is_outdated || prev_index <= progress.matched {
             return;
         }
         let (index, term) = conflict;
         atoll_base::cov_mark!("a leader backtracked after a rejected append");
         self.counters.conflicts += 1;
-        let meets = self.log.last_at_most(index.min(prev_index), term).min(prev_index.prev());
-        progress.become_probe(meets.next());
+        let may_match = self.log.last_at_most(index.min(prev_index), term).min(prev_index.prev());
+        progress.become_probe(may_match.next());
         self.send_appends(t, at);
     }
 
@@ -324,6 +338,8 @@ impl RaftCore {
             self.proposed.pop_front();
             self.proposed_bytes -= bytes;
         }
+        // Only now does the leader know that its commit index covers all earlier terms (thesis
+        // 6.4).
         if first_of_term {
             self.start_waiting_reads(t);
         }
@@ -339,8 +355,8 @@ impl RaftCore {
         let Some(at) = self.follower(node) else { return };
         let commit = self.commit_for(at);
         let progress = &self.progress[at].1;
-        let flows = !progress.window.is_empty() || progress.state != SendState::Replicate;
-        if flows || progress.commit_sent >= commit {
+        let is_idle = progress.window.is_empty() && progress.state == SendState::Replicate;
+        if !is_idle || progress.commit_sent >= commit {
             return;
         }
         match self.is_notice_deferred(at, t.now) {
@@ -349,7 +365,8 @@ impl RaftCore {
         }
     }
 
-    /// The commit index for a heartbeat to the follower at `at`, capped at its match index.
+    /// The commit index for a heartbeat to the follower at `at`, capped at its match index. Beyond
+    /// that, the follower may have other entries, which it must not commit.
     pub(crate) fn commit_for(&self, at: usize) -> LogIndex {
         if injected_bug!(self.config, HeartbeatCommitsUnmatched) {
             return self.commit;
@@ -394,11 +411,11 @@ impl RaftCore {
         self.send(t, node, Body::Heartbeat { commit, round });
     }
 
-    /// Whether the replicas for which `of` holds are enough to commit and to confirm reads.
-    pub(crate) fn is_quorum(&self, of: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether the replicas for which `counts` holds are enough to commit and to confirm reads.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         match self.config.primary_backup {
-            true => self.required().all(of),
-            false => quorum::replicates(self.membership(), of),
+            true => self.required().all(counts),
+            false => quorum::replicates(self.membership(), counts),
         }
     }
 
@@ -425,6 +442,8 @@ impl RaftCore {
         }
         let timeout = self.config.election_timeout_min;
         self.is_quorum_of(|progress| {
+            // A long message can hold up a follower's responses for more than an election timeout.
+            // The leader waits longer for such a follower, as long as its link is up (LINK-6).
             let is_delayed = progress.alive && now < progress.delayed_until;
             is_delayed || now < progress.last_contact.after(timeout)
         })
@@ -436,10 +455,12 @@ impl RaftCore {
         progress.last_contact = t.now;
         progress.is_unconfirmed = false;
         progress.round = progress.round.max(round);
+        // A follower without state answers heartbeats with a request for a snapshot instead.
         if progress.is_stateless {
             progress.clear_stateless();
         }
         self.repeat_lost_append(t, at);
+        // A failed read of the log may have made this leader step down.
         if self.role == CoreRole::Leader {
             self.confirm_reads(t);
         }
@@ -463,6 +484,8 @@ impl RaftCore {
             SendState::Replicate if progress.matched < last => {
                 atoll_base::cov_mark!("an append or its answer was lost");
                 self.counters.appends_lost += 1;
+                // An empty append is enough: the follower either acknowledges all that was sent, or
+                // rejects it and is probed.
                 self.send_append(t, at, 0);
             }
             _ => {}
@@ -504,7 +527,9 @@ impl RaftCore {
             let known = old.iter().position(|(n, _)| *n == node);
             let mut progress =
                 known.map_or_else(|| Progress::new(last, now), |at| old.swap_remove(at).1);
-            progress.is_witness = self.membership().role(node).is_none_or(|it| it == Role::Witness);
+            // A receiver that is no member is a future witness.
+            progress.is_witness =
+                self.membership().role(node).is_none_or(|role| role == Role::Witness);
             progress.is_replay_limited |= known.is_none() && self.limits_replays;
             progress.alive = !self.down.contains(&node);
             self.progress.push((node, progress));

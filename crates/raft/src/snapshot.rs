@@ -22,6 +22,7 @@ impl RaftCore {
     pub(crate) fn want_snapshot(&mut self, t: &mut StepContext<'_>, at: usize) {
         let progress = &mut self.progress[at].1;
         progress.become_snapshot();
+        // An interim leader has no state to make a snapshot from.
         if self.interim {
             return;
         }
@@ -62,9 +63,11 @@ impl RaftCore {
         self.verified = self.verified.max(index);
         self.acknowledge(t, from);
         if self.state == StateHealth::Lost {
-            // The log begins after the snapshot, so this replica needs a later one.
-            let (installed, log_generation) = (false, self.log_generation);
-            self.send(t, from, Body::SnapshotReply { index, installed, log_generation });
+            // The log begins after the snapshot, so this replica needs a later one. Without this
+            // refusal the leader would keep offering the old one, and the replica would stay
+            // without state.
+            let log_generation = self.log_generation;
+            self.send(t, from, Body::SnapshotReply { index, installed: false, log_generation });
         }
     }
 
@@ -76,6 +79,7 @@ impl RaftCore {
             (true, _) => true,
             // The intact log must contain the snapshot's last entry, or be superseded by it.
             (_, StateHealth::Lost) => self.holds(index, term) || index > self.commit,
+            // With its state intact, it needs a snapshot only for entries that its log lacks.
             _ => index > self.commit && !self.holds(index, term),
         }
     }
@@ -120,14 +124,16 @@ impl RaftCore {
         }
         self.counters.snapshots_installed += 1;
         if term > self.term {
-            // Fetched before a restart, and its term had not become durable.
+            // The snapshot was fetched before a restart, and its term had not become durable.
             self.become_follower(t, term, None);
         }
         if self.snapshot_replaces_log(index, term) {
             self.log.reset(index, term);
             self.history = History::new(index, membership);
             self.writes.forget();
-            // The driver logs the new start in this write: acknowledgements wait for it (RAFT-8).
+            // The driver logs the new start in this write, and acknowledgements wait for it
+            // (RAFT-8). Otherwise a backup could join the in-sync set while its durable log still
+            // ends before the snapshot.
             self.open_write(t);
             self.commit = index;
             self.verified = index;
@@ -151,19 +157,21 @@ impl RaftCore {
         let (Some(index), Some(leader)) = (self.recovery.installed, self.leader) else {
             return;
         };
+        // A `SnapshotReply` with index 0 would mean that the state is lost.
         if index == LogIndex::ZERO {
             self.recovery.installed = None;
             return self.acknowledge(t, leader);
         }
         if !self.must_withhold_ack(index) {
             self.recovery.installed = None;
-            let (installed, log_generation) = (true, self.log_generation);
-            self.send_after(t, leader, Body::SnapshotReply { index, installed, log_generation });
+            let log_generation = self.log_generation;
+            let reply = Body::SnapshotReply { index, installed: true, log_generation };
+            self.send_after(t, leader, reply);
         }
     }
 
-    /// Handles a snapshot that the log overtook during its installation. The log is kept, and the
-    /// snapshot's index counts as committed and applied.
+    /// Handles a snapshot that the log overtook during its installation. The log is kept, since its
+    /// later entries may be acknowledged. The snapshot's index counts as committed and applied.
     fn on_snapshot_overtaken(&mut self, t: &mut StepContext<'_>, index: LogIndex) {
         if self.is_damaged() {
             return;
@@ -193,12 +201,12 @@ impl RaftCore {
         if progress.state != SendState::Snapshot {
             return;
         }
-        // The installation takes time, so probe only after the next heartbeat.
         if !ok {
             atoll_base::cov_mark!("a snapshot's sending was given up");
         }
         let next = if ok { index.next() } else { progress.matched.next() };
         progress.become_probe(next);
+        // The installation takes time, so probe only after the next heartbeat.
         progress.state = SendState::Probe { waiting: true };
         progress.probe_at = t.now.after(self.config.heartbeat_interval);
     }
@@ -210,6 +218,7 @@ impl RaftCore {
         (index, installed): (LogIndex, bool),
         log_generation: u64,
     ) {
+        // With index 0, a follower that has lost its state asks for a snapshot.
         if index == LogIndex::ZERO {
             return self.on_state_lost(t, from);
         }
@@ -232,6 +241,8 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
+        // The follower has refused the snapshot as too old. A later one may need entries that can't
+        // commit without this follower, so appends must continue.
         if progress.state == SendState::Snapshot {
             let next = progress.matched.next();
             progress.become_probe(next);
@@ -246,12 +257,15 @@ impl RaftCore {
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
         progress.is_stateless = true;
-        if progress.state != SendState::Snapshot && !progress.snapshot_requested && !self.interim {
+        let is_snapshot_under_way =
+            progress.state == SendState::Snapshot || progress.snapshot_requested;
+        if !is_snapshot_under_way && !self.interim {
             progress.snapshot_requested = true;
             t.out.snapshots_wanted.push(from);
         }
-        // This request is its only answer to a heartbeat, and commits may need its acknowledgements.
-        // An append from before the log would only ask for the snapshot again.
+        // This request is the follower's only response to a heartbeat, so lost appends are repeated
+        // here. If commits need its acknowledgements, one lost append would otherwise stop them for
+        // the whole copy. An append from before the log would only ask for the snapshot again.
         if progress.next >= self.log.first() {
             self.repeat_lost_append(t, at);
         }

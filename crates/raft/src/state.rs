@@ -11,11 +11,13 @@ use crate::input::ReadContext;
 /// The progress of a recovery in the current term.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryProgress {
-    /// The recovery target that the leader sent.
+    /// The leader's last index when it learned of the loss. The recovery ends once the durable log
+    /// matches the leader's up to there. `None` until the leader has sent it.
     pub(crate) recovery_target: Option<LogIndex>,
     /// The index of an installed snapshot that is not yet reported to the leader.
     pub(crate) installed: Option<LogIndex>,
-    /// The leader's heartbeats show that this replica has acknowledged this index.
+    /// The highest commit index in the leader's heartbeats. The leader caps that at what this
+    /// replica has acknowledged, so the log must have all entries up to it.
     pub(crate) counted: LogIndex,
 }
 
@@ -33,20 +35,23 @@ pub(crate) enum StateHealth {
 /// When a leader may transfer to a voter of higher priority.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Handover {
-    /// The earliest time.
+    /// No such transfer begins before this time, which follows an election or the last transfer.
     pub(crate) after: Time,
-    /// A recent time and the commit index then, which the voter must have.
+    /// A recent time, and the commit index at that time. The target must have that index. It need
+    /// not have the current one, which a distant voter never has under continuous writes.
     pub(crate) mark: Option<(Time, LogIndex)>,
-    /// The targets of the transfers that have timed out in this term, and the number of those.
+    /// The targets of all transfers that have timed out in this term. With only the last one, two
+    /// lagging voters would erase each other's backoff.
     pub(crate) failed: BTreeSet<NodeId>,
+    /// How many transfers have timed out in this term, up to a limit. Each doubles the backoff,
+    /// because the leader refuses proposals during a transfer.
     pub(crate) failures: u32,
-    /// Until this time those voters must have the current commit index.
+    /// The end of that backoff. Until then, a voter in `failed` must have the current commit index.
     pub(crate) strict_until: Time,
-    /// A target that has repeatedly not taken over although it had the whole log. Until that time, its
-    /// priority is no reason for another try.
+    /// A target that has repeatedly not taken over, although it had the whole log. Until
+    /// `strict_until`, its priority is no reason for another try.
     pub(crate) declined_by: Option<NodeId>,
-    /// The target of the last transfer that timed out, if it had failed before, and the end of the
-    /// pause after that.
+    /// A target whose transfer has timed out again, and the end of the pause before the next try.
     pub(crate) paused: Option<(NodeId, Time)>,
 }
 
@@ -72,6 +77,7 @@ pub(crate) enum Reader {
 pub(crate) struct Round {
     pub(crate) number: u64,
     pub(crate) began: Time,
+    /// The commit index when the round began. It is the read index of the round's readers.
     pub(crate) index: LogIndex,
     pub(crate) readers: Vec<Reader>,
     /// It was not sent to all followers (`coalesce`).
@@ -81,11 +87,16 @@ pub(crate) struct Round {
 /// The leader's reads.
 #[derive(Default, Debug)]
 pub(crate) struct Reads {
+    /// The number of the newest round. None is used twice, or a delayed response to a heartbeat
+    /// could confirm later reads (known failure R1).
     pub(crate) round: u64,
+    /// The rounds that no quorum has confirmed yet, oldest first.
     pub(crate) rounds: VecDeque<Round>,
+    /// The readers that wait for the next round.
     pub(crate) waiting: Vec<Reader>,
-    /// When the last confirmed round began.
+    /// When the last confirmed round began. The leader's lease counts from this time.
     pub(crate) lease_from: Option<Time>,
+    /// The leader has asked another voter to take over, whose election does not wait for the lease.
     pub(crate) lease_lost: bool,
 }
 
@@ -100,7 +111,7 @@ impl Reads {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.rounds.iter().all(|r| r.readers.is_empty())
+        self.waiting.is_empty() && self.rounds.iter().all(|round| round.readers.is_empty())
     }
 
     /// Returns a round number that no earlier heartbeat carried.
@@ -109,12 +120,12 @@ impl Reads {
         self.round
     }
 
-    /// No lease until the next round is confirmed.
+    /// Ends the lease until the next round is confirmed.
     pub(crate) fn restart_lease(&mut self) {
         self.lease_from = None;
     }
 
-    /// No lease for the rest of this term.
+    /// Ends the lease for the rest of this term.
     pub(crate) fn lose_lease(&mut self) {
         self.lease_lost = true;
     }
@@ -127,12 +138,15 @@ const FORWARD_INTERVAL: Duration = Duration::from_millis(10);
 /// A follower's reads. Each `ReadIndex` is for all reads queued before it.
 #[derive(Debug)]
 pub(crate) struct ForwardedReads {
+    /// The counter from which each request takes its context.
     pub(crate) next: u64,
-    /// Oldest first. Their deadline bounds their number.
+    /// The requests without a response, oldest first. Their deadline bounds their number.
     pub(crate) in_flight: VecDeque<ForwardedBatch>,
+    /// The reads that arrived after the last request. Its response may be too old for them.
     pub(crate) waiting: Vec<ReadContext>,
 }
 
+/// One `ReadIndex` request, and the reads that its response serves.
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) context: u64,
@@ -149,7 +163,7 @@ impl ForwardedReads {
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        Time::earliest([self.in_flight.front().map(|a| a.deadline), self.held_until()])
+        Time::earliest([self.in_flight.front().map(|batch| batch.deadline), self.held_until()])
     }
 
     /// Until when the waiting reads are held back.
@@ -159,11 +173,12 @@ impl ForwardedReads {
     }
 }
 
-/// The state of this mode; unused in a Raft group.
+/// The state of a primary-backup replica; unused in a Raft group.
 #[derive(Default, Debug)]
 pub(crate) struct PrimaryBackup {
     /// The newest record received; empty before the first.
     pub(crate) record: InSyncRecord,
+    /// The change of the record that this replica has requested from the catalog.
     pub(crate) pending: Option<Pending>,
     /// Primary: the health of the other members.
     pub(crate) backups: BTreeMap<NodeId, Backup>,
@@ -171,11 +186,14 @@ pub(crate) struct PrimaryBackup {
     pub(crate) appointed: Option<Term>,
     /// Backup: the term and deadline of a transfer that the primary requested.
     pub(crate) transfer: Option<(Term, Time)>,
-    /// Requests made so far.
+    /// How many changes of the record this replica has requested.
     pub(crate) requests: u64,
-    /// The number of the last one that succeeded.
+    /// The number of the last request that succeeded. A primary rebuilds a backup only after a
+    /// request from after that backup's loss has succeeded, which proves that it is still the
+    /// primary.
     pub(crate) succeeded: u64,
-    /// This replica's last terms in a row that have ended while a backup waited for its rebuild.
+    /// How many of this primary's terms in a row have ended while a backup waited for that proof.
+    /// Each doubles the time for the next (`RaftCore::is_isolated`).
     pub(crate) unproved_terms: u8,
 }
 
@@ -207,13 +225,17 @@ pub(crate) enum Health {
 #[derive(Default, Debug)]
 pub(super) struct Backup {
     pub(crate) health: Health,
-    /// The index that the backup must reach next, and when it was the primary's durable index.
+    /// The index that the backup must reach next, and the time at which that was the primary's
+    /// durable index. How long the backup takes to reach it decides its health.
     pub(crate) goal: Option<(LogIndex, Time)>,
+    /// It is not in the in-sync set yet, but commits already wait for it.
     pub(crate) is_joining: bool,
-    /// A change of members is about to drop it. That holds until `join_after`, or longer with slow
-    /// disks.
+    /// A change of members is about to drop it, so it does not count as a backup that stays. The
+    /// flag lapses at `join_after`, or later with slow disks, unless the change is repeated.
     pub(crate) is_leaving: bool,
+    /// Its recent failures. Each doubles the backoff.
     failures: u32,
+    /// The end of its backoff. Before then it joins only a set that is below its minimum.
     pub(crate) join_after: Time,
 }
 

@@ -22,14 +22,14 @@ use crate::state::Health;
 
 /// Election timeouts in which a backup must respond, and must acknowledge an entry.
 const FAILURE_TIMEOUTS: u32 = 2;
-/// How often the time for the proof of a rebuild is doubled at most.
+/// How often a primary doubles its wait for the catalog at most (`RaftCore::is_isolated`).
 const DOUBLINGS_MAX: u8 = 5;
 
 impl RaftCore {
     /// On a primary with too few working in-sync replicas to serve: how many it has and needs.
     #[must_use]
     pub fn in_sync_shortage(&self) -> Option<(usize, usize)> {
-        let record = self.in_sync().filter(|it| it.min_in_sync > 1 && self.is_leader())?;
+        let record = self.in_sync().filter(|record| record.min_in_sync > 1 && self.is_leader())?;
         let working = record.nodes.iter().filter(|node| self.health(**node) != Health::Failed);
         Some((working.count(), record.min_in_sync as usize)).filter(|(has, needs)| has < needs)
     }
@@ -64,9 +64,10 @@ impl RaftCore {
 
     /// How many of `nodes`, besides `node`, are backups that work and are going to stay.
     fn other_backups(&self, node: NodeId, nodes: &BTreeSet<NodeId>) -> usize {
-        let stays = |it| self.primary_backup.backups.get(it).is_none_or(|it| !it.is_leaving);
-        let others = nodes.iter().filter(|it| ![node, self.config.id].contains(it));
-        others.filter(|it| self.health(**it) != Health::Failed && stays(*it)).count()
+        let backups = &self.primary_backup.backups;
+        let stays = |other| backups.get(other).is_none_or(|backup| !backup.is_leaving);
+        let others = nodes.iter().filter(|other| ![node, self.config.id].contains(other));
+        others.filter(|other| self.health(**other) != Health::Failed && stays(*other)).count()
     }
 
     /// The replicas that must acknowledge every entry and every read round; some occur twice.
@@ -97,23 +98,28 @@ impl RaftCore {
     /// Whether this primary reaches neither all required replicas nor the catalog. It has probably
     /// been replaced, and steps down so that its clients look for the successor.
     ///
-    /// The proof for a rebuild begins again with each term. So that it also succeeds with a slow
-    /// catalog, each term that has ended without it doubles the time for the next. That applies only
-    /// while too few replicas work, when the primary keeps no watches (WATCH-7).
+    /// Before it rebuilds a damaged backup, a primary proves with a change of the record that it is
+    /// still the primary. That proof begins again with each term, so with a slow catalog it would
+    /// never succeed. Each term that has ended without it therefore doubles the time for the next.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
+        // The time is doubled only while too few replicas work, when the primary keeps no watches.
+        // Otherwise a primary that is cut off would keep its watches silent for longer (WATCH-7).
         let has_backoff = self.has_unconfirmed_loss()
             && self.in_sync_shortage().is_some()
             && !injected_bug!(RebuildNeedsQuickCatalog);
         let doublings = if has_backoff { self.primary_backup.unproved_terms } else { 0 };
         let pending = self.primary_backup.pending.as_ref();
         let disk_wait = || match self.catalog_wait() {
-            // No disk can help. Its own one would count as the quickest, and delay WATCH-7.
+            // The catalog and a required replica are both out of reach, so no sync can help.
+            // Waiting for its own disk would only keep the primary's watches silent while its
+            // successor takes writes (WATCH-7).
             None if self.required().any(|node| self.down.contains(&node)) => Duration::ZERO,
             catalog_wait => self.disk_wait().max(catalog_wait.unwrap_or_default()),
         };
         let timeout = || self.failure_timeout() * (1 << doublings.min(DOUBLINGS_MAX)) + disk_wait();
-        pending.is_some_and(|it| now >= it.since.after(timeout()))
-            && self.required().any(|node| self.health(node) == Health::Failed)
+        let is_catalog_silent =
+            pending.is_some_and(|request| now >= request.since.after(timeout()));
+        is_catalog_silent && self.required().any(|node| self.health(node) == Health::Failed)
     }
 
     /// Removes failed backups and adds those that caught up.
@@ -121,9 +127,11 @@ impl RaftCore {
         self.check_backups(t.now);
         self.start_joins(t.now);
         if let Some(pending) = &self.primary_backup.pending {
+            // The request or its response may have been lost, so each heartbeat repeats it.
             t.out.in_sync = Some(pending.record.clone());
         } else {
             let nodes = self.next_set(t.now);
+            // A backup that waits for its rebuild needs a successful request, even of the same set.
             if nodes != self.primary_backup.record.nodes || self.has_unconfirmed_loss() {
                 self.request_record(t, self.term, nodes);
             }
@@ -144,7 +152,8 @@ impl RaftCore {
         let is_dropped = |node: &NodeId| current.contains(*node) && !target.contains(*node);
         let later = t.now.after(self.failure_timeout());
         for (_, backup) in self.primary_backup.backups.iter_mut().filter(|(n, _)| is_dropped(n)) {
-            (backup.is_joining, backup.join_after) = (false, later);
+            backup.is_joining = false;
+            backup.join_after = later;
             backup.is_leaving = true;
         }
         if !self.required().any(|node| is_dropped(&node)) {
@@ -154,9 +163,10 @@ impl RaftCore {
         let mut nodes = state.record.nodes.clone();
         nodes.retain(|node| !is_dropped(node));
         let is_enough = nodes.len() >= state.record.min_in_sync as usize;
+        // A backup that stays and is about to join does so first.
         let awaits_other = self.returning_backup().is_some_and(|node| target.contains(node));
-        if state.pending.is_none() && is_enough && !awaits_other && nodes.contains(&self.config.id)
-        {
+        let may_shrink = is_enough && !awaits_other && nodes.contains(&self.config.id);
+        if state.pending.is_none() && may_shrink {
             cov_mark!("a member left the in-sync set before its removal");
             self.wake(t);
             self.request_record(t, self.term, nodes);
@@ -175,9 +185,13 @@ impl RaftCore {
     }
 
     fn check_backups(&mut self, now: Time) {
-        let (timeout, durable) = (self.failure_timeout(), self.durable());
-        let disk_waits: Vec<_> = self.progress.iter().map(|it| self.disk_wait_for(it.0)).collect();
-        // The driver does not repeat a change of members while it waits for an entry of its own.
+        let timeout = self.failure_timeout();
+        let durable = self.durable();
+        let disk_waits: Vec<_> =
+            self.progress.iter().map(|(node, _)| self.disk_wait_for(*node)).collect();
+        // The driver does not repeat a change of members while it waits for an entry of its own, so
+        // `is_leaving` lasts that much longer. If it lapsed, the leaving backup would count as one
+        // that stays, and its slow replacement would no longer be wanted in the set.
         let probe_wait = self.slowest_step_time();
         let backups = &mut self.primary_backup.backups;
         backups.retain(|node, _| self.history.current().contains(*node));
@@ -189,10 +203,10 @@ impl RaftCore {
                 backup.goal = Some((durable, now));
             }
             let silence_max = if progress.alive { timeout } else { self.config.heartbeat_interval };
-            let has_failed = now >= progress.last_contact.after(silence_max)
-                || !has_reached && now >= since.after(timeout + disk_wait)
-                || progress.recovery_target.is_some()
-                || progress.is_stateless;
+            let is_silent = now >= progress.last_contact.after(silence_max);
+            let is_overdue = || !has_reached && now >= since.after(timeout + disk_wait);
+            let has_lost_data = progress.recovery_target.is_some() || progress.is_stateless;
+            let has_failed = is_silent || is_overdue() || has_lost_data;
             let keeps_up = has_reached
                 && progress.state == SendState::Replicate
                 && now <= since.after(self.config.election_timeout_min + disk_wait);
@@ -216,6 +230,7 @@ impl RaftCore {
             self.needs_backup(self.other_backups(node, &self.primary_backup.record.nodes))
                 && self.syncs_in_time(node)
         });
+        // An entry may wait behind an earlier write, and so take two syncs.
         self.disk_wait().max(own.unwrap_or_default() * 2)
     }
 
@@ -233,7 +248,8 @@ impl RaftCore {
             let is_out = !backup.is_joining && !state.record.nodes.contains(node);
             if is_wanted && is_out && backup.health == Health::KeepsUp {
                 backup.is_joining = true;
-                // The backup did not confirm the lease, and would not wait for it to expire.
+                // This backup has not confirmed the read lease, so after a takeover it would not
+                // wait for the lease to expire.
                 self.reads.restart_lease();
             }
         }
@@ -241,18 +257,21 @@ impl RaftCore {
 
     fn next_set(&mut self, now: Time) -> BTreeSet<NodeId> {
         let state = &self.primary_backup;
-        let (mut nodes, min) = (state.record.nodes.clone(), state.record.min_in_sync as usize);
+        let mut nodes = state.record.nodes.clone();
+        let min = state.record.min_in_sync as usize;
         // PRIMARY-3: earlier primaries do not require a replica added now. They must be fenced
         // first, by this replica's durable term.
         let has_fenced = self.durable() >= self.term_start;
         // PRIMARY-1: what earlier terms committed lies before this term's first entry.
         let needed = self.commit.max(self.term_start).max(self.history.index());
-        for (node, _) in state.backups.iter().filter(|(_, it)| it.is_joining && has_fenced) {
+        for (node, _) in state.backups.iter().filter(|(_, backup)| backup.is_joining && has_fenced)
+        {
             if self.reached_by(*node) >= needed || injected_bug!(AddedBehind) {
                 cov_mark!("a backup joined the in-sync set");
                 nodes.insert(*node);
             }
         }
+        // At the minimum even a failed backup stays in the set, and the shard stops serving.
         while nodes.len() > min
             && let Some(node) = self.next_to_leave(&nodes)
         {
