@@ -78,11 +78,12 @@ impl Lane {
     /// # Errors
     /// [`OpenError`]. A damaged replica is rebuilt and does not fail the lane.
     pub fn open(config: LaneConfig, now: Time, start: LaneStart) -> Result<Self, OpenError> {
-        let (lane, lanes) = (u64::from(config.lane.0), u64::from(config.lanes));
-        let mine = |d: &Descriptor| d.shard.0 % lanes == lane;
-        let mut known: BTreeMap<ShardId, Descriptor> =
-            start.founding.into_iter().filter(mine).map(|d| (d.shard, d)).collect();
-        for descriptor in records::descriptors(start.engine.as_ref())?.into_iter().filter(mine) {
+        let lane = u64::from(config.lane.0);
+        let lanes = u64::from(config.lanes);
+        let is_own = |descriptor: &Descriptor| descriptor.shard.0 % lanes == lane;
+        let founding = start.founding.into_iter().filter(is_own);
+        let mut known: BTreeMap<ShardId, Descriptor> = founding.map(|it| (it.shard, it)).collect();
+        for descriptor in records::descriptors(start.engine.as_ref())?.into_iter().filter(is_own) {
             known.insert(descriptor.shard, descriptor);
         }
         if start.lost.is_some() {
@@ -95,7 +96,8 @@ impl Lane {
         for descriptor in known.into_values() {
             this.create(descriptor)?;
         }
-        // A shard without records in the engine never voted here, except a child (SHARD-6).
+        // Replicas that are created from now on had no records in the engine, so they never voted
+        // here and lost nothing with the log section. A child is the exception (SHARD-6).
         this.lost = None;
         this.resume_deletions()?;
         this.emit_catalog();
@@ -181,12 +183,14 @@ impl Lane {
         }
         let node = self.turn.config.node;
         // A removed replica is opened too, and shows in the status until it is retired.
-        let is_here = self.undescribed.contains_key(&shard);
+        let has_log = self.undescribed.contains_key(&shard);
         let is_member = descriptor.members.iter().any(|m| m.node == node);
+        // An initial member that has missed the first descriptor votes too, or a new shard could
+        // stay without a majority. Like the others, it waits for a persist first (`bootstrap`).
         let missed_bootstrap = is_initial_member(&descriptor, node)
             && descriptor.parent.is_none()
             && descriptor.protocol != Protocol::Leaderless;
-        let made = match (is_here, is_member) {
+        let made = match (has_log, is_member) {
             (false, false) => return self.stop_waiting(&descriptor),
             (false, true) if descriptor.epoch == INITIAL_EPOCH => self.bootstrap(descriptor),
             (false, true) if is_witness_of_child(&descriptor, node) => self.bootstrap(descriptor),
@@ -201,6 +205,7 @@ impl Lane {
     }
 
     fn bootstrap(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
+        // A retired replica must not return as an initial voter with an empty log.
         match records::replica_tombstone(self.turn.engine.as_ref(), descriptor.shard)? {
             Some(_) => atoll_base::cov_mark!("a tombstone blocked a bootstrap descriptor"),
             None => self.begin_bootstrap(descriptor),
@@ -322,10 +327,10 @@ impl Lane {
         descriptor: &Descriptor,
         start: GroupStart,
     ) -> Result<Option<RaftGroup>, OpenError> {
-        let (shard, &RecoveredShard { hard_state, forgot, ref log, .. }) =
-            (start.shard, &start.recovered);
-        let (before, has_entries) =
-            (log.first_index().prev(), log.last_index() >= log.first_index());
+        let shard = start.shard;
+        let RecoveredShard { hard_state, forgot, ref log, .. } = start.recovered;
+        let before = log.first_index().prev();
+        let has_entries = log.last_index() >= log.first_index();
         let term = log.term(before).unwrap_or_default();
         let config = raft_config(&self.turn.config, descriptor, self.turn.now);
         match RaftGroup::new(config, self.turn.now, start) {
@@ -349,8 +354,11 @@ impl Lane {
         input: Input,
         staged: Option<StagedSnapshot>,
     ) {
-        let (shard, engine) = (replica.shard(), self.turn.engine.clone());
+        let shard = replica.shard();
+        let engine = self.turn.engine.clone();
         if self.opened_with_loss {
+            // A split among these entries may create a child again whose votes were in the lost
+            // section of the log.
             replica.reshaping.suspect_through = replica.group.last_index();
         }
         self.replicas.insert(shard, replica);
@@ -367,24 +375,27 @@ impl Lane {
         });
     }
 
-    /// Returns whether the replica tombstone `left` forbids the replica, and deletes its leftovers.
+    /// Returns whether the replica tombstone forbids the replica, and then deletes its leftovers.
     fn apply_tombstone(
         &mut self,
         descriptor: &Descriptor,
-        left: Option<Epoch>,
+        tombstone: Option<Epoch>,
     ) -> Result<bool, OpenError> {
-        let (shard, engine) = (descriptor.shard, self.turn.engine.clone());
-        if left == Some(MERGED) {
+        let shard = descriptor.shard;
+        let engine = self.turn.engine.clone();
+        if tombstone == Some(MERGED) {
             return Ok(true);
         }
-        let is_here = self.undescribed.contains_key(&shard);
-        let is_split_off = StateMachine::is_stored(shard, engine.as_ref());
-        let is_split_off = !is_here && is_split_off.map_err(RecordsError::from)?;
-        if left.is_some_and(|epoch| descriptor.epoch <= epoch) && !is_here {
+        let has_log = self.undescribed.contains_key(&shard);
+        let has_state = StateMachine::is_stored(shard, engine.as_ref());
+        let has_only_state = !has_log && has_state.map_err(RecordsError::from)?;
+        // The tombstone is durable before the log drops the shard. While the log is still there,
+        // the replica is opened again, and a repeated retire request deletes it.
+        if tombstone.is_some_and(|epoch| descriptor.epoch <= epoch) && !has_log {
             atoll_base::cov_mark!("a tombstone blocked an old descriptor");
             let stored = records::descriptor(engine.as_ref(), shard)?;
             let stored = stored.filter(|stored| stored.protocol != Protocol::Leaderless);
-            if is_split_off || stored.is_some() {
+            if has_only_state || stored.is_some() {
                 let described = || Held::described(stored.as_ref().unwrap_or(descriptor));
                 let held = records::held(engine.as_ref(), shard)?.unwrap_or_else(described);
                 self.clear_leftover(descriptor.clone(), &held);
@@ -413,25 +424,29 @@ impl Lane {
         let snapshot = records::installed(self.turn.engine.as_ref(), shard)?;
         // Without hard state the replica never voted or acknowledged, unless its log was dropped
         // when it was removed.
-        let is_begun = recovered.hard_state.is_some() || replica_tombstone.is_none();
-        let is_known = is_begun && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
-        let snapshot = snapshot.filter(|_| is_known);
-        let found = classify(held, damage, snapshot, log);
-        if found.2 == LogState::NotReset {
+        let is_log_accounted_for = recovered.hard_state.is_some() || replica_tombstone.is_none();
+        // The last snapshot explains an engine that is ahead of its log only if that log is intact.
+        let is_log_intact =
+            is_log_accounted_for && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
+        let snapshot = snapshot.filter(|_| is_log_intact);
+        let (condition, applied, log_state) = classify(held, damage, snapshot, log);
+        if log_state == LogState::NotReset {
             let state = recovered.hard_state.get_or_insert_default();
             atoll_base::cov_mark!("power was lost between a snapshot and the start of its log");
-            let (first, prev_term) = (log.first_index(), log.last_term());
+            let first = log.first_index();
+            let prev_term = log.last_term();
             let reason = StartReason::Snapshot;
             let start = LogRecord::LogStart { shard, first, prev_term, reason };
             if state.term < prev_term {
                 // The snapshot's term was not durable either, so no vote was given in it.
-                (state.term, state.vote) = (prev_term, None);
+                state.term = prev_term;
+                state.vote = None;
                 let state = *state;
                 self.turn.sink.batch.records.push(LogRecord::HardState { shard, state });
             }
             self.turn.sink.batch.records.push(start);
         }
-        Ok(found)
+        Ok((condition, applied, log_state))
     }
 
     /// Writes a replica's records, and deletes its tombstone if the descriptor is newer.
@@ -457,11 +472,13 @@ impl Lane {
         descriptor: &Descriptor,
         held: &Held,
     ) -> Result<Result<State, MachineError>, RecordsError> {
-        let (shard, engine) = (descriptor.shard, self.turn.engine.as_ref());
+        let shard = descriptor.shard;
+        let engine = self.turn.engine.as_ref();
         if let Some((applied, term)) = records::witness(engine, shard)? {
             return Ok(Ok(State::Witness { applied, term }));
         }
-        let (range, limits) = (held.range.clone(), self.turn.config.limits.state_machine.clone());
+        let range = held.range.clone();
+        let limits = self.turn.config.limits.state_machine.clone();
         let opened = match self.opening.remove(&shard).and_then(|it| it.task.into_opened()) {
             Some(opened) => Ok(opened),
             None => StateMachine::open(shard, descriptor.keyspace, range, limits, engine),
@@ -572,9 +589,9 @@ fn classify(
 
 /// The damage mark that becomes the first record of a replica whose log may be lost.
 fn marked_damaged(shard: ShardId, log: &ShardLog) -> LogRecord {
-    let (first, reason) = (log.first_index(), StartReason::Damaged);
+    let first = log.first_index();
     let prev_term = log.term(first.prev()).unwrap_or_default();
-    LogRecord::LogStart { shard, first, prev_term, reason }
+    LogRecord::LogStart { shard, first, prev_term, reason: StartReason::Damaged }
 }
 
 fn put_event(kv: KeyValue) -> Event {

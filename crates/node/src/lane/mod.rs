@@ -62,6 +62,7 @@ pub struct Lane {
     /// (known failure T15).
     pub(crate) undescribed: BTreeMap<ShardId, RecoveredShard>,
     pub(crate) maintenance: LaneMaintenance,
+    /// The leader of each shard as it was last reported to the driver.
     pub(crate) leaders: BTreeMap<ShardId, Option<NodeId>>,
     pub(crate) retirements: Retirements,
     /// Merged shards that have stopped in any lane, and whose left neighbor belongs to this one.
@@ -71,6 +72,7 @@ pub struct Lane {
     pub(crate) bootstrap_replicas: BootstrapReplicas,
     /// Replicas to create once no other local replica overlaps their range.
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
+    /// Replicas whose state another thread is loading from the engine.
     pub(crate) opening: BTreeMap<ShardId, Opening>,
     /// `LaneStart::lost`, while the lane opens.
     pub(crate) lost: Option<String>,
@@ -82,14 +84,20 @@ pub struct Lane {
     pub(crate) reporting: Reporting,
     /// The nodes that share a group with one of `replicas`.
     partners: Partners,
-    /// Whether `take_partners` has returned any.
+    /// Whether `take_partners` has been called. Its first call returns the partners in any case.
     has_named_partners: bool,
+    /// The replicas that have work: those of this turn during its inputs, and then those of the
+    /// next. None is listed twice when a turn begins.
     touched: Vec<ShardId>,
     /// The replicas of the turn in progress.
     turning: Vec<ShardId>,
+    /// The earliest deadline of each replica that has one.
     timers: BTreeSet<(Time, ShardId)>,
+    /// The log writes that are not yet durable, oldest first.
     in_flight: VecDeque<InFlight>,
+    /// The id of the last log write.
     last_ticket: LogWriteId,
+    /// The last turn has left work, so the next one is due without an input.
     work_left: bool,
     /// When [`DamagedShards`](crate::DamagedShards) needs another turn.
     damage_check_at: Option<Time>,
@@ -169,7 +177,8 @@ impl Lane {
         output: &mut Output,
     ) {
         self.turn.now = self.turn.now.max(now);
-        // It may go back: a clock that was ahead once must not stop until that time.
+        // Unlike `now`, the wall clock may go back. Otherwise a clock that was once ahead would
+        // stand still until the true time had caught up.
         self.turn.set_clock(wall.into());
         self.turn.bytes_read = 0;
         self.turn.begin_phase();
@@ -180,6 +189,7 @@ impl Lane {
         self.update_full_disks();
         self.fire_timers();
         self.work_left = false;
+        // The two lists swap their buffers, so that a turn allocates none.
         let mut empty = std::mem::take(&mut self.turning);
         empty.clear();
         let turning = std::mem::replace(&mut self.touched, empty);
@@ -202,11 +212,15 @@ impl Lane {
         self.turn.apply_cost = 0;
         self.turn.begin_phase();
         for shard in &turning {
+            // The lane has a budget beside that of each shard. Otherwise a delete over many shards
+            // would make one long turn.
             if self.turn.has_applied_enough() && *shard != ShardId::SYSTEM {
                 postponed.push(*shard);
                 continue;
             }
-            if self.replicas.get(shard).is_some_and(|it| it.task.is_some() && !it.awaits_task()) {
+            let has_task_result =
+                |replica: &Replica| replica.task.is_some() && !replica.awaits_task();
+            if self.replicas.get(shard).is_some_and(has_task_result) {
                 // The changes of a task must come first in their batch.
                 self.write_engine();
             }
@@ -253,7 +267,8 @@ impl Lane {
         self.count_sizes();
         self.serve_scrubs();
         self.turn.stream_views.expire(self.turn.now);
-        // A shard that is listed twice would apply its second batch without seeing the first.
+        // A shard with both entries and reads left has been listed by two phases. It would get two
+        // budgets in the next turn, and apply its second batch before the first is in the engine.
         let mut busy = BTreeSet::new();
         self.touched.retain(|shard| busy.insert(*shard) || injected_bug!(BusyShardListedTwice));
         for shard in touched.drain(..) {
@@ -297,6 +312,7 @@ impl Lane {
     /// peers may take longer.
     pub fn take_partners(&mut self) -> Option<BTreeSet<NodeId>> {
         let is_first = !std::mem::replace(&mut self.has_named_partners, true);
+        // Both changes must be taken, so this must not short-circuit.
         let has_changed = self.partners.take_change() | self.leaderless.partners.take_change();
         (is_first || has_changed).then(|| {
             let all = self.partners.nodes().chain(self.leaderless.partners.nodes());
@@ -321,7 +337,10 @@ impl Lane {
         match input {
             Input::Peer { from, messages } => self.on_peer(from, messages),
             Input::Requests(requests) => self.on_requests(requests),
-            Input::RefusedUnlessRepeated(it) => self.refuse_unless_repeated(it.0, it.1),
+            Input::RefusedUnlessRepeated(refused) => {
+                let (request, refusal) = *refused;
+                self.refuse_unless_repeated(request, refusal);
+            }
             Input::CallerGone(origin) => {
                 for replica in self.replicas.values_mut() {
                     replica.watches.caller_gone(origin);
@@ -347,7 +366,8 @@ impl Lane {
             Input::InSync(records) => self.on_in_sync(records),
             Input::Format(format) => self.turn.format = self.turn.format.max(format),
             Input::CatalogSummary { format, jobs } => {
-                (self.turn.catalog_format, self.turn.jobs_keyspace) = (format, jobs);
+                self.turn.catalog_format = format;
+                self.turn.jobs_keyspace = jobs;
             }
             Input::Persisted { request } => self.on_persisted(request),
             Input::TaskDone(result) => self.on_task_done(result),
@@ -359,8 +379,11 @@ impl Lane {
             Input::PeerLiveness { node, alive } => self.on_liveness(node, alive),
             Input::LongFrameFrom(node) => self.on_long_frame(node),
             Input::LongFrameTo(node) => {
-                let now = self.turn.now;
-                self.replicas.values_mut().for_each(|it| it.group.on_delayed_responses(now, node));
+                // The peer's responses may be late behind this node's long frame. That is no sign
+                // of life from the peer, which may hang, so it does not count as contact.
+                for replica in self.replicas.values_mut() {
+                    replica.group.on_delayed_responses(self.turn.now, node);
+                }
             }
             Input::Health(health) => self.on_health(health),
             Input::Damaged { shard, reason } => {
@@ -370,7 +393,8 @@ impl Lane {
     }
 
     fn on_request(&mut self, request: ShardRequest) {
-        let (shard, caller) = (request.shard, PendingRequest::of(&request));
+        let shard = request.shard;
+        let caller = PendingRequest::of(&request);
         if let RequestBody::Report = request.body {
             self.report(caller);
             return;
@@ -395,13 +419,16 @@ impl Lane {
             return;
         }
         let mut request = Some(request);
-        let taken = self.guarded(shard, |replica, turn| {
+        let handled = self.guarded(shard, |replica, turn| {
             if let Some(request) = request.take() {
                 replica.on_request(request, turn);
             }
         });
-        let has_response = |it: ShardRequest| !matches!(it.body, RequestBody::WatchCredit { .. });
-        if taken.is_none() && request.is_some_and(has_response) {
+        // The request is still here only if no replica has taken it. A watch credit is not refused,
+        // because it has the id of its watch, and the caller would see that watch end twice.
+        let needs_response =
+            |request: ShardRequest| !matches!(request.body, RequestBody::WatchCredit { .. });
+        if handled.is_none() && request.is_some_and(needs_response) {
             let node = self.turn.config.node;
             let text = format!("node {node} has no working replica of shard {shard}");
             self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
@@ -426,12 +453,14 @@ impl Lane {
         }
     }
 
+    /// A long frame from `node` is arriving. All groups share that connection, so their heartbeats
+    /// may wait behind it for longer than an election timeout.
     fn on_long_frame(&mut self, node: NodeId) {
-        let waits = |replica: &Replica| {
+        let expects_messages = |replica: &Replica| {
             let core = replica.group.core();
             !core.is_quiesced() && (core.is_leader() || core.leader() == Some(node))
         };
-        let waiting = self.replicas.iter().filter(|(_, replica)| waits(replica));
+        let waiting = self.replicas.iter().filter(|(_, replica)| expects_messages(replica));
         for shard in waiting.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             self.guarded(shard, |replica, turn| {
                 replica.group.on_long_message(turn.now, node, &mut turn.sink);
@@ -526,8 +555,8 @@ impl Lane {
     /// Discards the messages and log records that a removed replica produced in this turn.
     pub(crate) fn forget_turn_of(&mut self, shard: ShardId) {
         let sink = &mut self.turn.sink;
-        sink.writes.retain(|w| w.shard != shard);
-        sink.batch.records.retain(|r| r.shard() != shard);
+        sink.writes.retain(|write| write.shard != shard);
+        sink.batch.records.retain(|record| record.shard() != shard);
         for messages in sink.messages.values_mut().chain(sink.after.values_mut()) {
             messages.retain(|m| m.shard != shard);
         }
@@ -538,19 +567,21 @@ impl Lane {
     /// Writes the turn's batch and releases its responses. Returns `false` if the batch was empty.
     pub(crate) fn write_engine(&mut self) -> bool {
         let batch = std::mem::take(&mut self.turn.applied);
-        let is_something = !batch.is_empty();
-        if is_something {
+        let has_changes = !batch.is_empty();
+        if has_changes {
             self.maintenance.note_applied(batch.byte_size() as u64, self.turn.now);
             self.reporting.written_bytes += batch.byte_size() as u64;
             if let Err(e) = self.turn.engine.write(batch) {
                 self.engine_failed(&e.to_string());
             }
         }
+        // A refusal because of damage depends on the disk, so a replay of its entry after a restart
+        // could have another result. It is therefore sent only once the entry is persisted.
         for refusal in self.turn.held.extract_if(.., |it| it.body.as_ref().is_err_and(is_refusal)) {
             self.maintenance.after_persist().refusals.push(refusal);
         }
         self.turn.answers.append(&mut self.turn.held);
-        is_something
+        has_changes
     }
 
     /// Quarantines the lane's replicas: their memory may be ahead of the engine, which accepts no

@@ -62,9 +62,10 @@ impl Replica {
     ) {
         let shard = self.shard();
         let desired = desired_members(&self.descriptor);
-        let same = expected.len() == desired.members.len()
-            && expected.iter().all(|m| desired.members.get(&m.node) == Some(&m.role));
-        if !expected.is_empty() && !same {
+        let is_desired = |member: &Member| desired.members.get(&member.node) == Some(&member.role);
+        let is_as_expected =
+            expected.len() == desired.members.len() && expected.iter().all(is_desired);
+        if !expected.is_empty() && !is_as_expected {
             let epoch = self.descriptor.epoch;
             let text = format!("shard {shard} has other members at epoch {epoch}");
             turn.refuse(caller, Failure::new(Code::StaleEpoch, text));
@@ -79,8 +80,8 @@ impl Replica {
         if self.members.is_settled || !self.leads() {
             return;
         }
-        // Keep the group awake, so that every heartbeat retries a blocked step.
-        // Its output is handled with that of the next step.
+        // Keep the group awake, so that every heartbeat retries a blocked step. The core's output
+        // for this input is handled together with that for its next one.
         self.group.step(turn.now, Input::Wake, &mut turn.sink);
         // Splits and merges precede membership changes.
         if self.follow_range(turn) {
@@ -102,15 +103,18 @@ impl Replica {
     }
 
     fn evidence(&self, turn: &TurnContext) -> Evidence<'_> {
-        let (core, timeout) = (self.group.core(), turn.config.raft.election_timeout_min);
-        let probe = self.members.probe.filter(|it| it.term == core.term());
+        let core = self.group.core();
+        let timeout = turn.config.raft.election_timeout_min;
+        // Only an entry of this leader shows who can write now (MEMBER-3).
+        let probe = self.members.probe.filter(|probe| probe.term == core.term());
         Evidence { core, probe, now: turn.now, timeout }
     }
 
     fn propose_probe(&mut self, turn: &mut TurnContext) {
         self.members.waits_for = WAITING_FOR_PROBE.to_owned();
         let repeats = self.evidence(turn).probe.map_or(0, |it| it.repeats + 1);
-        // Below min-in-sync no commit makes room for the probe.
+        // A shard below min-in-sync commits nothing, so its uncommitted bytes never fall below the
+        // limit. The probe would be refused for good, and a dead voter could not be removed.
         if self.group.core().in_sync_shortage().is_some() {
             self.group.limit_uncommitted_bytes(usize::MAX);
         }
@@ -134,7 +138,8 @@ impl Replica {
                 "the group to agree on its members".to_owned()
             }
             _ if self.group.core().in_sync().is_some() => {
-                let (evidence, nodes) = (self.evidence(turn), target.members.keys().copied());
+                let evidence = self.evidence(turn);
+                let nodes = target.members.keys().copied();
                 let silent = nodes.filter(|node| evidence.is_silent(*node));
                 with_silent_nodes(WAITING_FOR_IN_SYNC.to_owned(), silent)
             }
@@ -165,7 +170,8 @@ impl Replica {
     }
 
     pub(crate) fn expire_members(&mut self, turn: &mut TurnContext) {
-        let (now, shard) = (turn.now, self.shard());
+        let now = turn.now;
+        let shard = self.shard();
         for caller in self.members.callers.extract_if(.., |caller| caller.deadline <= now) {
             let text = format!("shard {shard} waits for {}", self.members.waits_for);
             turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
@@ -174,24 +180,28 @@ impl Replica {
 
     /// The error, if leadership can't be transferred to `to` now.
     fn transfer_error(&self, to: NodeId, turn: &TurnContext) -> Option<Failure> {
-        let (core, shard) = (self.group.core(), self.shard());
+        let core = self.group.core();
+        let shard = self.shard();
         if !core.membership().can_lead(to) {
             let is_witness = core.membership().role(to) == Some(Role::Witness);
             let what = if is_witness { "a witness" } else { "not a voter" };
             let text = format!("node {to} is {what} of shard {shard} and can't lead it");
             return Some(Failure::new(Code::InvalidArgument, text));
         }
+        // Only one request is remembered, so a second would take the first one's response away.
         if let Some((_, other)) = &self.transfer {
             let text = format!("shard {shard} is transferring leadership to node {other}");
             return Some(Failure::new(Code::Overloaded, text));
         }
-        let follower = core.progress().iter().find(|(node, _)| *node == to).map(|(_, it)| it);
-        // Silence is normal in a quiesced group.
+        let follower =
+            core.progress().iter().find(|(node, _)| *node == to).map(|(_, progress)| progress);
+        // Silence is normal in a quiesced group, unless the follower's node is down.
         let silence = follower
-            .filter(|it| !core.is_quiesced() || !it.alive)
-            .map(|it| turn.now.since(it.last_contact))
-            .filter(|it| *it > silent_after(turn.config.raft.election_timeout_min));
-        // What a silent node has last said of itself may be outdated.
+            .filter(|progress| !core.is_quiesced() || !progress.alive)
+            .map(|progress| turn.now.since(progress.last_contact))
+            .filter(|silence| *silence > silent_after(turn.config.raft.election_timeout_min));
+        // A silent node is refused for its silence. The fault that it last reported may be
+        // outdated, and would send the operator to its disk when the node has to be started.
         if let Some(fault) = self.fault_of(to, turn).filter(|_| silence.is_none()) {
             let text = format!("node {to} has {fault} and can't take shard {shard} over");
             return Some(Failure::new(Code::PreconditionFailed, text));
@@ -216,10 +226,10 @@ impl Replica {
     /// Responds to a pending transfer request once its outcome is known.
     pub(crate) fn follow_transfer(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
-        let (leader, is_in_progress) = (core.leader(), core.is_transferring());
-        let Some((caller, to)) = self
-            .transfer
-            .take_if(|(_, to)| leader == Some(*to) || leader.is_some() && !is_in_progress)
+        let leader = core.leader();
+        // Without a leader an election is going on, which the target may still win.
+        let has_ended = leader.is_some() && !core.is_transferring();
+        let Some((caller, to)) = self.transfer.take_if(|(_, to)| leader == Some(*to) || has_ended)
         else {
             return;
         };
@@ -270,12 +280,16 @@ fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool
             current.epoch
         ));
     }
-    let desired =
-        Membership { epoch: current.epoch, ..desired_members(&reachable(current, descriptor)) };
-    // Below min-in-sync the last change may commit only with a member that the next one adds.
+    let desired = Membership {
+        epoch: current.epoch,
+        ..desired_members(&without_witness_switches(current, descriptor))
+    };
+    // MEMBER-1 has one exception. Below min-in-sync, the open change may be unable to commit
+    // without a new replica, so a change that adds one must not wait for it.
     let needs_member = core.in_sync_shortage().is_some()
         && desired.members.keys().any(|node| !current.contains(*node));
-    if current.is_joint() || core.membership_index() > core.applied() && !needs_member {
+    let has_open_change = core.membership_index() > core.applied();
+    if current.is_joint() || has_open_change && !needs_member {
         return Step::Wait("the group to agree on its members".to_owned());
     }
     if *current == desired {
@@ -295,18 +309,18 @@ fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool
         return Step::Wait(reason);
     }
     let stays = |node: &NodeId| desired.can_lead(*node) && current.can_lead(*node);
-    let target = match current.members.keys().any(stays) {
-        _ if must_promote_first(core, &desired) => {
-            let mut target = current.clone();
-            target.members.extend(desired.members.iter().filter(|(_, role)| **role == Role::Voter));
-            target
-        }
-        true => desired,
-        false => {
-            atoll_base::cov_mark!("a group moved as a whole");
-            // The leader stays a voter until one of the new voters can take over.
-            desired.with(core.id(), Role::Voter)
-        }
+    let target = if must_promote_first(core, &desired) {
+        // The backup can't leave the in-sync set before the learner has joined it, and the learner
+        // can't join before it votes. In one change, each would wait for the other.
+        let mut target = current.clone();
+        target.members.extend(desired.members.iter().filter(|(_, role)| **role == Role::Voter));
+        target
+    } else if current.members.keys().any(stays) {
+        desired
+    } else {
+        atoll_base::cov_mark!("a group moved as a whole");
+        // The leader stays a voter until one of the new voters can take over.
+        desired.with(core.id(), Role::Voter)
     };
     match evidence.verdict(&target) {
         Verdict::Safe if target.can_lead(core.id()) => Step::Change(target),
@@ -321,34 +335,36 @@ fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool
 /// that set only once it votes.
 fn must_promote_first(core: &RaftCore, desired: &Membership) -> bool {
     let current = core.membership();
-    let voters = |of: &Membership| of.members.keys().filter(|it| of.can_lead(**it)).count();
-    let staying = current
-        .members
-        .keys()
-        .filter(|it| current.can_lead(**it) && desired.can_lead(**it))
-        .count();
-    let is_short = |record: &atoll_raft::InSyncRecord| {
-        let staying = record.nodes.iter().filter(|it| desired.can_lead(**it)).count();
-        staying.max(1) < record.min_in_sync as usize
+    let voters = |membership: &Membership| {
+        membership.members.keys().filter(|node| membership.can_lead(**node)).count()
     };
-    core.in_sync().is_some_and(is_short) && staying < voters(current).min(voters(desired))
+    let stays = |node: &&NodeId| current.can_lead(**node) && desired.can_lead(**node);
+    let staying_voters = current.members.keys().filter(stays).count();
+    let replaces_voter = staying_voters < voters(current).min(voters(desired));
+    // A voter that is out of sync does not help to keep the minimum, so only the record counts.
+    let would_fall_short = |record: &atoll_raft::InSyncRecord| {
+        let staying_in_sync = record.nodes.iter().filter(|node| desired.can_lead(**node)).count();
+        staying_in_sync.max(1) < record.min_in_sync as usize
+    };
+    core.in_sync().is_some_and(would_fall_short) && replaces_voter
 }
 
 /// The descriptor without members that switch between witness and data replica. Those are removed
 /// first and then added again (`witness`, WITNESS-1).
-fn reachable(current: &Membership, descriptor: &Descriptor) -> Descriptor {
-    let mut reachable = descriptor.clone();
-    reachable.members.retain(|m| {
-        let is = current.members.get(&m.node);
-        is.is_none_or(|role| (*role == Role::Witness) == (m.role == Role::Witness))
+fn without_witness_switches(current: &Membership, descriptor: &Descriptor) -> Descriptor {
+    let mut reduced = descriptor.clone();
+    reduced.members.retain(|member| {
+        let current_role = current.members.get(&member.node);
+        current_role.is_none_or(|role| (*role == Role::Witness) == (member.role == Role::Witness))
     });
-    reachable
+    reduced
 }
 
 /// The witnesses that are no members yet. They get the log before their vote, as learners do.
 fn new_witnesses(core: &RaftCore, descriptor: &Descriptor) -> BTreeSet<NodeId> {
     let current = core.membership();
-    // A snapshot from before a member's removal would tell it that it holds data.
+    // A new witness waits until the last change is applied. That change may have removed it as a
+    // replica with data, and a snapshot from before would tell it that it still holds data.
     let is_due = current.epoch <= descriptor.epoch
         && core.membership_index() <= core.applied()
         && !atoll_base::injected_bug!(WitnessUnprepared);
@@ -372,21 +388,21 @@ fn lagging(evidence: &Evidence<'_>, desired: &Membership) -> Option<String> {
             && current.members.get(node) == Some(&Role::Learner)
     };
     let last = core.last_index();
-    core.progress().iter().filter(|(node, _)| becomes_voter(node)).find_map(|(node, p)| {
+    core.progress().iter().filter(|(node, _)| becomes_voter(node)).find_map(|(node, progress)| {
         // A replica that lost entries may have lost its vote too, and does not vote until it has
         // recovered. If it were promoted and then crashed, the group might never elect a leader.
-        let is_whole = p.recovery_target.is_none();
-        let is_near =
-            p.state == SendState::Replicate && last.0 - p.matched.0 <= knobs::caught_up_entries();
-        let state = match p.state {
+        let is_recovering = progress.recovery_target.is_some();
+        let is_near = progress.state == SendState::Replicate
+            && last.0 - progress.matched.0 <= knobs::caught_up_entries();
+        let state = match progress.state {
             SendState::Snapshot => "is getting a snapshot, and has",
-            _ if !is_whole => "is being rebuilt after damage, and has",
+            _ if is_recovering => "is being rebuilt after damage, and has",
             _ => "has",
         };
-        (!is_near || !is_whole).then(|| {
+        (!is_near || is_recovering).then(|| {
             atoll_base::cov_mark!("a change waited for a learner to catch up");
-            let text =
-                format!("node {node} to catch up: it {state} {} of {last} entries", p.matched);
+            let matched = progress.matched;
+            let text = format!("node {node} to catch up: it {state} {matched} of {last} entries");
             with_silent_nodes(text, Some(*node).filter(|node| evidence.is_silent(*node)))
         })
     })
@@ -395,19 +411,23 @@ fn lagging(evidence: &Evidence<'_>, desired: &Membership) -> Option<String> {
 /// Plans the transfer by a leader that is removed or demoted. Its successor makes the change.
 fn plan_transfer(evidence: &Evidence<'_>, desired: &Membership) -> Step {
     let core = evidence.core;
-    let (me, current) = (core.id(), core.membership());
+    let me = core.id();
+    let current = core.membership();
     let probe = evidence.probe.map_or(LogIndex::ZERO, |it| it.index);
     let staying = || {
         let stays = |node| desired.can_lead(node) && current.can_lead(node);
         core.progress().iter().filter(move |(node, _)| stays(*node))
     };
-    let able = staying()
-        .filter(|(_, p)| p.alive && p.state == SendState::Replicate && p.matched >= probe)
-        .filter(|(node, _)| !core.is_out_of_sync(*node));
-    let is_fast = |node| !core.slow_disks().contains(node);
-    let is_fit = |node| !core.avoided_as_leaders().contains(node);
+    let able = staying().filter(|(node, progress)| {
+        let is_replicating = progress.alive && progress.state == SendState::Replicate;
+        is_replicating && progress.matched >= probe && !core.is_out_of_sync(*node)
+    });
+    let has_fast_disk = |node| !core.slow_disks().contains(node);
+    let is_not_avoided = |node| !core.avoided_as_leaders().contains(node);
     let best = able
-        .max_by_key(|(node, p)| (is_fast(node), is_fit(node), desired.priority(*node), p.matched))
+        .max_by_key(|(node, progress)| {
+            (has_fast_disk(node), is_not_avoided(node), desired.priority(*node), progress.matched)
+        })
         .map(|(node, _)| *node);
     let Some(to) = best else {
         let text = "a remaining voter that can take over the leadership".to_owned();
@@ -416,12 +436,13 @@ fn plan_transfer(evidence: &Evidence<'_>, desired: &Membership) -> Step {
     };
     if current.priority(to) <= current.priority(me) && current.priority(me) > 0 {
         atoll_base::cov_mark!("a leader gave up being preferred before it left");
-        // Otherwise the successor would transfer leadership back.
+        // The successor becomes the preferred leader first, or it would transfer leadership back.
         let mut target = current.clone();
         target.priorities = [(to, 1)].into();
         return Step::Change(target);
     }
-    // A backup can't take over while the catalog has no majority, and the shard must still serve.
+    // A backup can't take over while the catalog has no majority. The leader refuses writes during
+    // each attempt, so it pauses between them.
     if core.is_transferring() || core.is_transfer_paused(to, evidence.now) {
         return Step::Wait(format!("a leadership transfer to node {to}"));
     }

@@ -36,7 +36,7 @@ pub(crate) enum ReadOp {
         key: Bytes,
         at: Option<Revision>,
     },
-    /// It becomes a `Get`, unless the queue of its key takes it.
+    /// A transaction's read. It becomes a `Get`, unless it has to wait in the queue of its key.
     TxnGet(TxnGet),
     Range(RangeQuery),
     ExpiringRange(RangeQuery),
@@ -44,15 +44,16 @@ pub(crate) enum ReadOp {
         key: Bytes,
         before: Option<Revision>,
     },
-    /// About leases, locks or holds on history.
+    /// A request about leases, locks or holds on history, which `Timers::answer` serves.
     Coordination(Box<RequestBody>),
-    /// The size and limits of the history, in a keyspace with these options, and the history that
-    /// replacing all keys would make.
+    /// The size and limits of the shard's history. The fields are the keyspace's options, and the
+    /// bytes of history that replacing all keys would add.
     History(ShardOptions, Option<u64>),
     /// Whether conditions hold.
     Check(Vec<Compare>),
-    /// The shard's revision, after the transactions are resolved that had intents in the range when
-    /// the read was confirmed. With `as_of`, the revisions that show that time.
+    /// The shard's revision, or with `as_of` the revisions that show that time. The read first
+    /// waits for `writers`, the transactions that had intents in the range when it was confirmed.
+    /// They are `None` until then.
     Revision {
         range: KeyRange,
         as_of: Option<Timestamp>,
@@ -73,7 +74,8 @@ pub(crate) enum ReadOp {
     Resume(Revision),
     /// About streams; may wait for messages.
     Stream(StreamQuery),
-    /// The revision, once the decisions are deleted that existed when the read was confirmed.
+    /// The shard's revision, once the transactions that it had decided when the read was confirmed
+    /// are resolved in all shards. The field lists those that are left, and is `None` until then.
     Resolved(Option<Vec<TxnId>>),
     /// The final refusal of a command. A replaced leader must not give it, because its successor may
     /// have applied an earlier copy of the command.
@@ -87,7 +89,9 @@ const SEARCH_BYTES: u64 = 256 << 10;
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
 impl ReadOp {
-    /// The leases, if it is a keepalive. The check of a user's rights that precedes one renews none.
+    /// The leases that this read renews, if it belongs to a keepalive. A gateway checks a user's
+    /// rights to a lease before it renews it. That check renews nothing, but must be as quick as
+    /// the keepalive, or the lease expires while it waits.
     fn kept_leases(&self) -> Option<&[LeaseId]> {
         let Self::Coordination(body) = self else { return None };
         match &**body {
@@ -97,7 +101,12 @@ impl ReadOp {
         }
     }
 
-    /// The shard may have been split or closed since the read was admitted.
+    fn is_keepalive(&self) -> bool {
+        let Self::Coordination(body) = self else { return false };
+        matches!(**body, RequestBody::KeepAlive { .. })
+    }
+
+    /// Fails if a split or merge has taken the read's keys away since it was admitted.
     fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
         match self {
             Self::Revision { range, .. }
@@ -109,6 +118,7 @@ impl ReadOp {
         }
     }
 
+    /// Whether this read would have to wait for `part`, if that were prepared.
     fn is_stopped_by(&self, part: &TxnOp) -> bool {
         match self {
             Self::Get { key, .. } | Self::KeyHistory { key, .. } => {
@@ -158,6 +168,8 @@ impl ReadOp {
                 | StreamQuery::Pull { stream, .. },
             ) => state_machine.is_stream_locked(stream),
             Self::Resolved(decided) => {
+                // Only the first call fills the list, so that new transactions can't starve the
+                // read.
                 let all = || state_machine.unsettled().map(|found| found.txn).collect();
                 let decided = decided.get_or_insert_with(all);
                 decided.retain(|txn| state_machine.has_decision(*txn));
@@ -178,31 +190,38 @@ impl ReadOp {
 struct Group {
     /// When the confirmation was requested.
     asked_at: Time,
-    /// An entry that is applied first, even if the confirmation has an earlier index.
+    /// The reads also wait until this entry is applied, even if their read index is lower.
     after: LogIndex,
     reads: Vec<(PendingRequest, ReadOp)>,
 }
 
-/// A shard's pending reads.
+/// A shard's pending reads. A read moves from `queued` through `asked` to `confirmed`, and then to
+/// `locked` if it still can't be served.
 #[derive(Default)]
 pub(crate) struct Reads {
+    /// Reads for which no confirmation has been requested yet.
     queued: Vec<(PendingRequest, ReadOp)>,
     /// See `Group::after`.
     queued_after: LogIndex,
+    /// The groups that wait for their confirmation, by its context.
     asked: BTreeMap<u64, Group>,
+    /// The confirmed groups, each with the index that must be applied before it is served.
     confirmed: VecDeque<(LogIndex, Group)>,
     /// Reads that are confirmed and applied, but blocked by intents or, for a pause, by later entries.
     locked: Vec<(PendingRequest, ReadOp)>,
     /// When `locked` became non-empty.
     locked_since: Option<Time>,
+    /// The context of the last confirmation that was requested.
     context: u64,
+    /// The number of reads in `queued`, `asked`, `confirmed` and `locked`. Admission limits it.
     count: usize,
     /// A confirmation is wanted although no read waits for it.
     wants_refresh: bool,
     /// The local state includes every write acknowledged before this time.
     complete_at: Option<Time>,
     pub(crate) paged: PagedReads,
-    /// Their waiters are not in `count`, so that they can't keep out the commit that they wait for.
+    /// The transactions that wait for their turn on a key. They are not in `count`, or they could
+    /// fill the shard's limit of requests and keep out the commit that they wait for.
     pub(crate) queues: KeyQueues,
 }
 
@@ -225,7 +244,8 @@ impl Reads {
     pub(crate) fn awaits_hold(&self) -> bool {
         let groups = self.asked.values().chain(self.confirmed.iter().map(|(_, group)| group));
         groups.flat_map(|group| &group.reads).chain(&self.queued).any(|(_, what)| {
-            matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepHistory { .. }))
+            let ReadOp::Coordination(body) = what else { return false };
+            matches!(**body, RequestBody::KeepHistory { .. })
         })
     }
 
@@ -243,7 +263,7 @@ impl Reads {
     pub(crate) fn forget_age(&mut self) {
         self.complete_at = None;
         for group in self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g)) {
-            // `serve` derives no bound from this value.
+            // Confirmations in progress must not set a new bound. `serve` ignores this time.
             group.asked_at = Time::ZERO;
         }
     }
@@ -284,7 +304,7 @@ impl Reads {
         self.queues.clear().for_each(|caller| turn.refuse(caller, unconfirmed(leader)));
     }
 
-    /// Fails all reads, because the replica applies nothing more.
+    /// Fails all reads, including confirmed ones, because the replica applies nothing more.
     pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
         self.queued.extend(self.confirmed.drain(..).flat_map(|(_, group)| group.reads));
         self.leadership_lost(None, turn);
@@ -336,18 +356,23 @@ impl Reads {
         // keepalive never waits, since its lease could expire meanwhile.
         let mut is_first = true;
         let mut may_read = |what: &ReadOp, turn: &TurnContext| {
-            let is_keepalive = matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepAlive { .. }));
-            let may = is_keepalive || std::mem::take(&mut is_first) || !turn.has_read_enough();
+            let may =
+                what.is_keepalive() || std::mem::take(&mut is_first) || !turn.has_read_enough();
             has_more |= !may;
             may
         };
         for (caller, mut what) in std::mem::take(&mut self.locked) {
-            if turn.has_read_enough() && (what.is_locked(state_machine) || !may_read(&what, turn)) {
+            // A read that is still locked does not ask `may_read`. It would use up the shard's one
+            // guaranteed read, or cause another turn in which it still can't be served.
+            let must_stay =
+                turn.has_read_enough() && (what.is_locked(state_machine) || !may_read(&what, turn));
+            if must_stay {
                 self.locked.push((caller, what));
             } else {
                 self.serve_one(caller, what, state_machine, timers, turn);
             }
         }
+        // Each group is visited once. One that has to wait goes to the back of the queue.
         for _ in 0..self.confirmed.len() {
             let Some((index, mut group)) = self.confirmed.pop_front() else { break };
             if index > applied && !injected_bug!(ReadUnapplied) {
@@ -368,6 +393,7 @@ impl Reads {
                 self.confirmed.push_back((index, group));
             }
         }
+        // These transactions have got their turn on a key, and now read it.
         for (caller, key) in self.queues.advance(turn) {
             let what = ReadOp::Get { key, at: None };
             self.count += 1;
@@ -381,8 +407,8 @@ impl Reads {
         has_more
     }
 
-    /// Serves the confirmed keepalives, whether or not their index is applied. Those of `revoking` wait,
-    /// since a follower may show their end already. Their other leases stay alive meanwhile.
+    /// Serves the confirmed keepalives, whether or not their index is applied. A keepalive for a
+    /// lease in `revoking` waits, because a follower may already show that the lease has ended.
     pub(crate) fn serve_keepalives(
         &mut self,
         revoking: &BTreeSet<LeaseId>,
@@ -394,9 +420,14 @@ impl Reads {
         let mut safe = Vec::new();
         for (_, Group { reads, .. }) in &mut self.confirmed {
             safe.extend(reads.extract_if(.., |(_, what)| what.kept_leases().is_some_and(are_safe)));
+            // The keepalives that wait may name other leases too, which must not expire meanwhile.
+            // Only those are kept alive. If all timers stopped, a client could repeat this case and
+            // keep the locks of dead holders from expiring.
             if timers.next_deadline().is_some_and(|at| at <= turn.now) {
                 let waiting = reads.iter().filter_map(|(_, what)| what.kept_leases()).flatten();
-                waiting.for_each(|id| _ = timers.keep_alive(*id, state_machine, turn.now));
+                for id in waiting {
+                    _ = timers.keep_alive(*id, state_machine, turn.now);
+                }
             }
         }
         for (caller, what) in safe {
@@ -426,7 +457,8 @@ impl Reads {
         if let ReadOp::Revision { writers: None, .. } | ReadOp::OpenView { writers: None, .. } =
             what
         {
-            // The search for its writers passes all intents.
+            // `is_locked` searches all intents for the read's writers, which counts against the
+            // turn.
             turn.bytes_read += state_machine.intent_bytes();
         }
         if what.is_locked(state_machine) {
@@ -452,7 +484,8 @@ impl Reads {
             && let Ok(kv) = state_machine.get(turn.engine.as_ref(), &key, None)
         {
             turn.bytes_read += kv.as_ref().map_or(0, KeyValue::cost);
-            // Otherwise the transaction has failed because of another key.
+            // A key gets a queue only if it has changed since the transaction read it. If it has
+            // not, another key has caused the conflict.
             if kv.map_or(Revision::ZERO, |kv| kv.mod_revision) != revision {
                 self.queues.open(&key, turn.now);
             }
@@ -523,7 +556,7 @@ impl Reads {
             }
             ReadOp::Coordination(question) => {
                 let body = timers.answer(caller, *question, state_machine, turn);
-                let visited = body.as_ref().map_or(0, |it| it.size() + listed_bytes(it));
+                let visited = body.as_ref().map_or(0, |body| body.size() + listed_bytes(body));
                 (body, visited)
             }
             ReadOp::History(options, size) => (
@@ -537,6 +570,7 @@ impl Reads {
                 let (holds, visited) =
                     state_machine.check_compares_within(engine, &compares, rows_max);
                 let Some(holds) = holds else {
+                    // The compares cover too many rows for a turn, so another thread checks them.
                     turn.bytes_read += visited;
                     let view = state_machine.compares_view(engine);
                     let check = move || view.check(&compares).map(ResponseBody::Checked);
@@ -604,14 +638,15 @@ fn unconfirmed(leader: Option<NodeId>) -> Failure {
     Failure::new(Code::NotLeader, "leadership could not be confirmed").with_leader(leader)
 }
 
-/// What the lists of a response about leases or locks have cost beyond their size.
+/// The cost of collecting the lists in a response about leases or locks, in bytes read. By their
+/// size alone they would count so little that thousands could run in one turn.
 fn listed_bytes(body: &ResponseBody) -> u64 {
     match body {
         ResponseBody::Lease(status) => ROW_BYTES * status.keys.len() as u64,
         ResponseBody::LeaseCopies(inner) => listed_bytes(&inner.0),
         ResponseBody::Leases(ids) => ITEM_BYTES * ids.len() as u64,
         ResponseBody::Locks(locks) => {
-            let claims = locks.iter().map(|it| it.waiters.len() + it.info.busy.holders.len());
+            let claims = locks.iter().map(|lock| lock.waiters.len() + lock.info.busy.holders.len());
             ITEM_BYTES * claims.sum::<usize>() as u64
         }
         _ => 0,

@@ -63,7 +63,7 @@ pub(crate) struct Replica {
     pub(crate) first_campaigns: Option<FirstCampaigns>,
     pub(crate) group: RaftGroup,
     pub(crate) condition: ReplicaState,
-    /// Applies the next entry, or opens an installed snapshot.
+    /// Work on another thread, which applies the next entry or opens an installed snapshot.
     pub(crate) task: Option<TaskState>,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
@@ -84,32 +84,41 @@ pub(crate) struct Replica {
     pub(crate) catalog_changed: bool,
     /// On the leader of shard 1: the catalog that writes are validated against.
     pub(crate) catalog: Option<Box<Catalog>>,
-    /// On that leader: the latest requests for in-sync records, with the entries that they were queued for.
+    /// On the leader of shard 1: the latest requests for in-sync records, each with the entry that
+    /// it was queued for. They keep a repeated request from being logged again.
     pub(super) in_sync_writes: Vec<(LogIndex, TxnStep)>,
-    /// What `changed_partners` last derived them from.
+    /// The epoch, term, index of the configuration and leader from which `changed_partners` last
+    /// computed the partners. While these stay the same, so do the partners.
     pub(crate) partners_version: Option<(Epoch, Term, LogIndex, Option<NodeId>)>,
     /// The term whose leader knows that this follower has watches, and when to tell it again.
     pub(crate) commits_awaited: Option<(Term, Time)>,
-    /// The applied index, and the last index that is durable in the engine.
+    /// The last entry that the state machine has applied.
     pub(crate) applied: LogIndex,
+    /// The last applied entry that is durable in the engine. The log is compacted no further
+    /// (LANE-4).
     pub(crate) persisted: LogIndex,
+    /// The last entry that may be applied: it is committed, and durable in the local log (LANE-2).
     pub(super) commit: LogIndex,
-    /// The bytes of its last engine batch, and of all since the write buffer is full.
+    /// The bytes of this replica's last engine batch. While the engine's write buffer is full, they
+    /// add up over all batches.
     pub(super) written_lately: usize,
     pub(super) written_at: Time,
-    /// When it tries to apply entries again, which it has left for lack of space in that buffer.
+    /// When to continue to apply entries, after a pause for lack of space in the write buffer.
     pub(super) apply_at: Option<Time>,
-    /// When it applies an entry again that could not read a value.
+    /// When to try an entry again whose application could not read a value.
     pub(super) read_retry_at: Option<Time>,
-    /// The commit index at that pause. Keep-alives may wait until it is applied.
+    /// The commit index when such a value paused the replica. Keepalives may wait until it is
+    /// applied.
     pub(crate) paused_through: LogIndex,
     pub(super) skipped: SkippedWork,
     /// The newest epoch in a message of another replica.
     pub(crate) peer_epoch: Epoch,
     /// The current term, and since when this replica knows it.
     pub(crate) known_term: (Term, Time),
-    /// The current term, while this replica is the leader.
+    /// The current term, while this replica is the leader and serves. An interim leader only passes
+    /// its log on, and has `None`.
     pub(super) led: Option<Term>,
+    /// The request for a leadership transfer that is in progress, and its target.
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
     pub(crate) members: Members,
     /// The members whose disks are full.
@@ -118,13 +127,15 @@ pub(crate) struct Replica {
     unrecorded: Option<LogIndex>,
     /// It joined an existing group and awaits its first snapshot.
     pub(crate) is_uninitialized: bool,
+    /// When to look for requests past their deadline; `None` while no request waits.
     sweep_at: Option<Time>,
     /// Its deadline in the lane's timer set.
     pub(crate) timer: Option<Time>,
+    /// Whether it is in the lane's list of replicas that have work. It must not be listed twice.
     pub(crate) touched: bool,
     /// Entries through this index pin an old segment and are compacted once persisted.
     pub(crate) pinned_through: LogIndex,
-    /// The entry with new rules that it proposed last.
+    /// The last entry that this leader has proposed to upgrade the shard's rules to a newer format.
     pub(crate) upgrade_proposed: Option<(Term, LogIndex)>,
     /// The revision before a command that may delete keys while the shard lacks space.
     pub(crate) deleting_since: Option<Revision>,
@@ -236,9 +247,9 @@ impl Replica {
         if let Some(commit) = output.commit.take() {
             self.commit = commit;
         }
-        let reads = std::mem::take(&mut output.reads);
-        let failed = std::mem::take(&mut output.reads_failed);
-        let wanted = std::mem::take(&mut output.snapshots_wanted);
+        let confirmed_reads = std::mem::take(&mut output.reads);
+        let failed_reads = std::mem::take(&mut output.reads_failed);
+        let snapshots_wanted = std::mem::take(&mut output.snapshots_wanted);
         let offered = output.snapshot_offered.take();
         output.role_changed = false;
         let members_changed = output.membership.take().is_some();
@@ -246,15 +257,15 @@ impl Replica {
             self.members.unsettle();
             self.restart_large_entry();
         }
-        for (context, index) in reads {
+        for (context, index) in confirmed_reads {
             self.reads.confirmed(context.0, index);
         }
-        for (context, leader) in failed {
+        for (context, leader) in failed_reads {
             self.reads.failed(context.0, leader, turn);
         }
         self.follow_leadership(turn);
         self.request_in_sync(turn);
-        self.want_snapshots(wanted);
+        self.want_snapshots(snapshots_wanted);
         if let Some(offer) = offered {
             self.start_incoming(offer, turn);
         }
@@ -265,12 +276,14 @@ impl Replica {
 
     fn follow_leadership(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
-        let leads = (core.is_leader() && !core.is_interim()).then(|| core.term());
+        // An interim leader has no state to serve from, so for clients it does not lead.
+        let leading_term = (core.is_leader() && !core.is_interim()).then(|| core.term());
         let leader = core.leader();
         if self.known_term.0 != core.term() {
             self.known_term = (core.term(), turn.now);
         }
-        if leads != self.led {
+        // Comparing terms also notices a leader that has lost one term and won a later one.
+        if leading_term != self.led {
             if self.led.is_some() {
                 self.writes.leadership_lost(leader, turn);
                 self.reads.leadership_lost(leader, turn);
@@ -283,7 +296,7 @@ impl Replica {
             self.members.unsettle();
             self.catalog = None;
             self.in_sync_writes.clear();
-            self.led = leads;
+            self.led = leading_term;
             self.hand_over_outgoing(turn);
         }
         self.follow_transfer(turn);
@@ -296,6 +309,8 @@ impl Replica {
         self.keep_leases_during_large_entry(turn);
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
+        // The delay also ends on a replica that is rebuilding. Its timer would otherwise stay
+        // overdue, and the lane would spin until the snapshot arrives.
         self.writes.delay.end_old(turn.now);
         self.reservations.expire(turn);
         self.validate_catalog_writes(turn);
@@ -309,9 +324,9 @@ impl Replica {
             self.extend_queued_compaction(turn);
             let (payloads, callers) = self.writes.take_queued(turn);
             match self.propose(payloads, turn) {
-                Ok(place) => {
-                    self.writes.appended(callers, place, turn.now);
-                    self.defer_commit_notices(place.1, turn);
+                Ok((term, first)) => {
+                    self.writes.appended(callers, (term, first), turn.now);
+                    self.defer_commit_notices(first, turn);
                 }
                 Err(failure) => self.writes.refused(callers, &failure, turn),
             }
@@ -353,13 +368,14 @@ impl Replica {
             return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
         }
         turn.check_not_stalled(&self.descriptor)?;
+        // Entries carry this node's wall clock, and a wrong one could erase history.
         if turn.health.time == TimeTrust::Pending {
             let text =
                 format!("shard {shard} rejects writes until its node has compared its clock");
             return Err(Failure::new(Code::Overloaded, text));
         }
         let payloads: Vec<_> =
-            payloads.into_iter().map(|it| turn.clock.dispute.add_to(it)).collect();
+            payloads.into_iter().map(|payload| turn.clock.dispute.add_to(payload)).collect();
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
         let outcome = self.group.output().proposal.take();
@@ -384,6 +400,9 @@ impl Replica {
         self.applied = index;
         self.persisted = index;
         self.reads.paged.clear();
+        // A snapshot may end before entries that this replica knew to be committed. With the old
+        // commit index it would look for them in the new log, take their absence for damage, and be
+        // rebuilt again and again.
         self.commit = self.commit.min(self.group.core().commit()).max(index);
     }
 
@@ -403,6 +422,8 @@ impl Replica {
 
     fn serve_state(&mut self, turn: &mut TurnContext) -> bool {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
+        // Commands on ranges wait behind a large entry. They continue once the entries of that time
+        // are applied, or nothing is left to apply.
         let is_idle = self.applied >= self.commit;
         self.writes.ranges_wait_for.take_if(|index| is_idle || *index <= self.applied);
         let has_released =
@@ -422,7 +443,8 @@ impl Replica {
 
     /// Drops the state machine, and with it the result of a task (OFFLOAD-2).
     pub(super) fn give_up_state(&mut self, condition: ReplicaState) {
-        (self.condition, self.task) = (condition, None);
+        self.condition = condition;
+        self.task = None;
     }
 
     /// Logs corruption and starts a rebuild.
@@ -454,8 +476,8 @@ impl Replica {
     /// Fails requests past their deadline.
     pub(crate) fn sweep(&mut self, turn: &mut TurnContext) {
         self.reads.paged.expire(turn.now);
-        let due = self.sweep_at.is_some_and(|at| at <= turn.now);
-        if due {
+        let is_due = self.sweep_at.is_some_and(|at| at <= turn.now);
+        if is_due {
             self.writes.expire(turn);
             self.reads.expire(turn);
             self.timers.lock_waiters.expire(turn);
@@ -463,18 +485,19 @@ impl Replica {
             self.expire_transfer(turn);
             self.expire_members(turn);
         }
-        let waits = self.writes.len() + self.reads.len() + self.timers.waiting() > 0
+        let has_waiting_requests = self.writes.len() + self.reads.len() + self.timers.waiting() > 0
             || self.transfer.is_some()
             || !self.members.callers.is_empty();
-        if !waits {
+        if !has_waiting_requests {
             self.sweep_at = None;
-        } else if due || self.sweep_at.is_none() {
+        } else if is_due || self.sweep_at.is_none() {
             self.sweep_at = Some(turn.now.after(SWEEP_INTERVAL));
         }
     }
 
     fn expire_transfer(&mut self, turn: &mut TurnContext) {
-        if let Some((caller, _)) = self.transfer.take_if(|(it, _)| it.deadline <= turn.now) {
+        if let Some((caller, _)) = self.transfer.take_if(|(caller, _)| caller.deadline <= turn.now)
+        {
             let text = format!("shard {} did not change its leader in time", self.descriptor.shard);
             turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         }
@@ -512,9 +535,10 @@ impl Replica {
     /// Adopts a newer descriptor from the catalog.
     pub(crate) fn describe(&mut self, descriptor: Descriptor, turn: &mut TurnContext) {
         self.group.advance_epoch(descriptor.epoch);
-        let (start, end) = (&descriptor.start, &descriptor.end);
-        if (start, end) != (&self.held.range.start, &self.held.range.end) {
-            // The range can no longer be derived from the descriptor.
+        let held = &self.held.range;
+        if descriptor.start != held.start || descriptor.end != held.end {
+            // Only the log changes the range that the replica holds. After a restart that range
+            // could no longer be derived from the descriptor, so it gets a record of its own.
             records::put_held(&mut turn.applied, self.shard(), &self.held);
         }
         self.descriptor = descriptor;
@@ -523,7 +547,7 @@ impl Replica {
         self.members.unsettle();
         self.members.probe = None;
         self.follow_faults(turn);
-        let (shard, epoch) = (self.descriptor.shard, self.descriptor.epoch);
+        let Descriptor { shard, epoch, .. } = self.descriptor;
         let text = format!("shard {shard} went to epoch {epoch} meanwhile");
         self.members.refuse_all(&Failure::new(Code::StaleEpoch, text), turn);
         if !self.leads() && !self.is_member(turn.config.node) {
@@ -567,7 +591,9 @@ impl Replica {
             _ if self.is_uninitialized => ReportedState::Joining,
             (ReplicaState::Witness, _, _) => ReportedState::Witness,
             (ReplicaState::Rebuilding { .. }, _, _) => ReportedState::Rebuilding,
-            // Without a leader nothing rebuilds it, and a forced recovery may need its state.
+            // A replica that has lost entries counts as rebuilding only beside a leader. Without
+            // one it would keep that state for good, and a forced recovery would refuse the one
+            // replica that still has the data.
             _ if core.is_reporting_loss() => ReportedState::Rebuilding,
             _ if core.membership().role(node) == Some(Role::Learner) => ReportedState::Learner,
             (_, _, CoreRole::Follower) => ReportedState::Follower,
@@ -593,6 +619,7 @@ impl Replica {
         self.members.refuse_all(&gone, turn);
         self.writes.leadership_lost(None, turn);
         self.reservations.clear(turn);
+        // This includes confirmed reads, whose index a stopped replica never applies (LANE-5).
         self.reads.stop(turn);
         self.timers.stop(turn);
         self.watches.end_all(turn);

@@ -32,14 +32,16 @@ use crate::calendar::Calendar;
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
-/// The leases of one keepalive: as many as a shard grants.
+/// The maximum number of leases in one keepalive. It is as many as a shard grants.
 const KEPT_LEASES_MAX: u64 = 100_000;
-/// The compares of one check. More would exceed its budget even if each visited only one key.
+/// The maximum number of compares in one check. More would exceed the check's budget even if each
+/// visited only one key.
 const CHECKED_COMPARES_MAX: u64 = 1 << 19;
 
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
-        // A replica that waits for a value could not serve as the leader.
+        // A replica that waits for an intact copy of a damaged value applies no entries, so it
+        // could not serve as the leader.
         let declines_transfer =
             self.read_retry_at.is_some() && matches!(message.body, atoll_raft::Body::TimeoutNow);
         let is_dropped = declines_transfer || self.defers_replay(&message.body, turn);
@@ -51,7 +53,10 @@ impl Replica {
         self.end_refused_outgoing(&message, turn);
         let was_intact = !self.group.core().is_recovering();
         self.step(Input::Message(message), turn);
-        if was_intact && self.group.core().is_recovering() && !self.group.core().is_damaged() {
+        // A recovery that begins without known damage means that the leader has counted an
+        // acknowledgement of which the disk has no trace. Nothing else tells the operator of that.
+        let has_begun_recovery = was_intact && self.group.core().is_recovering();
+        if has_begun_recovery && !self.group.core().is_damaged() {
             tracing::error!(
                 shard = self.shard().0,
                 "replica lacks entries that it has acknowledged, and fetches them again: the disk \
@@ -74,25 +79,32 @@ impl Replica {
             return turn.refuse(caller, only_leaderless(format!("shard {}", self.shard())));
         }
         if let RequestBody::WatchCredit { watch } = request.body {
-            // Never refused: it has the id of its watch, which would end twice.
+            // A credit is never refused. It has the id of its watch, so the caller would take the
+            // refusal for a second end of that watch.
             self.watches.credit(caller.origin, watch);
             return self.timers.lock_waiters.credit(caller.origin, watch, turn);
         }
-        let admitted =
-            self.admit(&request, turn).and_then(|()| match (&request.body, self.state_machine()) {
-                (RequestBody::Command(it), Some(state)) => {
-                    state.check_consumer_bytes(&it.op, user.as_ref())
-                }
-                _ => Ok(()),
-            });
+        let mut admitted = self.admit(&request, turn);
+        if admitted.is_ok()
+            && let RequestBody::Command(command) = &request.body
+            && let Some(state_machine) = self.state_machine()
+        {
+            admitted = state_machine.check_consumer_bytes(&command.op, user.as_ref());
+        }
         if let Err(failure) = admitted {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
+            // A final refusal says that nothing has happened. If this is the repeat of a command
+            // that was applied, its caller could then write the same again under a new id. So the
+            // stored reply comes first.
             let stored = self.stored_response(&request.body, user.as_deref(), &failure, turn);
-            let needs_leader = stored.is_none() && self.may_deny_repeat(&request.body, &failure);
+            // Without a stored reply, this leader may still have been replaced unnoticed, and its
+            // successor may have applied the first copy.
+            let must_confirm_leadership =
+                stored.is_none() && self.may_deny_repeat(&request.body, &failure);
             let place = self.refused_step(&request.body, &failure, turn);
             let reply = stored.unwrap_or(Reply::Failed(failure).at(place));
-            if needs_leader {
+            if must_confirm_leadership {
                 return self.refuse_as_leader(caller, reply, turn);
             }
             turn.answers.push(caller.answer(Ok(ResponseBody::Command(reply))));
@@ -115,13 +127,15 @@ impl Replica {
         }
     }
 
-    /// Whether this is a final refusal of a command with an id, for a reason that an earlier copy may
-    /// not have met: the format that this node knows, one of its limits, or the shard's state.
+    /// Whether `refusal` is final, although the command may repeat one that was admitted. The
+    /// earlier copy may have met another cluster format, another node's limits, or an earlier state
+    /// of the shard.
     pub(super) fn may_deny_repeat(&self, body: &RequestBody, refusal: &Failure) -> bool {
-        matches!(body, RequestBody::Command(Command { id: Some(_), .. }))
-            && matches!(refusal.code, Code::PreconditionFailed | Code::TooLarge | Code::Overloaded)
-            && refusal.retry == Retry::Never
-            && self.shard() != ShardId::SYSTEM
+        let may_be_repeat = matches!(body, RequestBody::Command(Command { id: Some(_), .. }));
+        let has_changing_cause =
+            matches!(refusal.code, Code::PreconditionFailed | Code::TooLarge | Code::Overloaded);
+        let is_final = refusal.retry == Retry::Never;
+        may_be_repeat && has_changing_cause && is_final && self.shard() != ShardId::SYSTEM
     }
 
     fn dispatch(
@@ -208,6 +222,7 @@ impl Replica {
             }
             // The lane handles this, because the response outlives the replica.
             RequestBody::Retire(_) => {}
+            // These are answered before they could be dispatched, or are not meant for a replica.
             RequestBody::Status
             | RequestBody::WatchCredit { .. }
             | RequestBody::Report
@@ -237,6 +252,8 @@ impl Replica {
             // abort is not proposed, the commit merely keeps its turn.
             let _ = self.propose_op(abort, turn);
         }
+        // The leader chooses the id of a new lease before it logs the grant, so that all replicas
+        // apply the same id.
         if let Some(
             LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
         ) = command.op.grant_mut()
@@ -244,12 +261,17 @@ impl Replica {
             *id = Some(new_lease_id(&caller, turn));
         }
         if let Op::Lease(LeaseOp::Revoke { id }) = command.op {
+            // A prepared transaction holds the sessions of its guards. Unless the leader stops
+            // preparing them, overlapping transactions would keep this revoke waiting for ever.
             self.timers.note_ending(id, turn.now);
         }
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {
             ShardId::SYSTEM => {
+                // Replicas repeat a request for an in-sync record until it is applied. If each
+                // repetition became an entry, a catalog with a slow disk would fall ever further
+                // behind.
                 self.note_in_sync_write(&command.op);
                 self.writes.push_unchecked(caller, command);
             }
@@ -263,22 +285,11 @@ impl Replica {
     pub(crate) fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
         self.check_not_stopped(&request.body)?;
         let shard = self.descriptor.shard;
-        let epoch = self.descriptor.epoch;
         let core = self.group.core();
-        if ![Epoch::ZERO, epoch].contains(&request.epoch) && !self.serves_other_epoch(request) {
-            let node = turn.config.node;
-            let text = format!("shard {shard} is at epoch {epoch}, request has {}", request.epoch);
-            // After `StaleEpoch` a client refreshes its map, and asks the same node again. That does
-            // not help if this node is behind or cut off, which a primary may not even notice.
-            let is_cut_off = core.leader().is_none() && self.is_member(node);
-            let leader = core.leader().filter(|leader| *leader != node);
-            return Err(match leader {
-                _ if request.epoch < epoch && !is_cut_off => {
-                    Failure::new(Code::StaleEpoch, text).with_leader(leader)
-                }
-                Some(leader) => not_leader(shard, Some(leader)),
-                None => Failure::new(Code::NoLeader, format!("on node {node}, {text}")),
-            });
+        // A request with epoch 0 names no epoch, and so fits every descriptor.
+        let has_other_epoch = ![Epoch::ZERO, self.descriptor.epoch].contains(&request.epoch);
+        if has_other_epoch && !self.serves_other_epoch(request) {
+            return Err(self.epoch_refusal(request.epoch, turn.config.node));
         }
         if let ReplicaState::Rebuilding { reason } | ReplicaState::Quarantined { reason } =
             &self.condition
@@ -289,7 +300,7 @@ impl Replica {
         if let ReplicaState::Witness = self.condition {
             return Err(self.refuse_as_witness(turn.config.node));
         }
-        let stale = matches!(
+        let may_ask_follower = matches!(
             &request.body,
             RequestBody::Get { consistency: Consistency::Stale { .. }, .. }
                 | RequestBody::Range { consistency: Consistency::Stale { .. }, .. }
@@ -297,13 +308,18 @@ impl Replica {
                 | RequestBody::Watch(_)
                 | RequestBody::CancelWatch { .. }
         );
-        // A primary that may have been replaced does not know the current revision.
-        if !stale || matches!(request.body, RequestBody::Watch(WatchSpec { from: None, .. })) {
+        // Such a watch begins at the current revision. A primary without its backups may have been
+        // replaced, and would begin it at an outdated one.
+        let is_watch_from_now =
+            matches!(request.body, RequestBody::Watch(WatchSpec { from: None, .. }));
+        if !may_ask_follower || is_watch_from_now {
             self.check_in_sync(&request.body)?;
         }
-        if !stale && !core.is_leader() {
+        if !may_ask_follower && !core.is_leader() {
             return Err(not_leader(shard, core.leader()));
         }
+        // A removed follower gets no more entries. A removed leader serves until it has handed
+        // over.
         if !core.is_leader() && !self.is_member(turn.config.node) {
             let node = turn.config.node;
             let text = format!("node {node} is no longer a member of shard {shard}");
@@ -320,6 +336,28 @@ impl Replica {
         self.check_queues(turn)
     }
 
+    /// The refusal of a request for another epoch than that of this replica's descriptor.
+    fn epoch_refusal(&self, requested: Epoch, node: NodeId) -> Failure {
+        let shard = self.descriptor.shard;
+        let epoch = self.descriptor.epoch;
+        let text = format!("shard {shard} is at epoch {epoch}, request has {requested}");
+        let leader = self.group.core().leader();
+        let is_cut_off = leader.is_none() && self.is_member(node);
+        let other_leader = leader.filter(|leader| *leader != node);
+        // After `StaleEpoch` a client refreshes its map, and asks the same node again. That helps
+        // only if the client is behind. If this node is behind or cut off, which a primary may not
+        // even notice, the client has to try another one.
+        if requested < epoch && !is_cut_off {
+            // A client that can't refresh its map follows the hint. The leader may have joined in
+            // the change that the client has missed.
+            return Failure::new(Code::StaleEpoch, text).with_leader(other_leader);
+        }
+        match other_leader {
+            Some(leader) => not_leader(shard, Some(leader)),
+            None => Failure::new(Code::NoLeader, format!("on node {node}, {text}")),
+        }
+    }
+
     fn check_queues(&self, turn: &TurnContext) -> Result<(), Failure> {
         let shard = self.descriptor.shard;
         let max = turn.config.limits.requests_per_shard_max;
@@ -331,12 +369,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether the leader can serve a request of another epoch than its own. Only the catalog tells a
-    /// newer epoch, so a refusal would last while that has no majority.
+    /// Whether the leader can serve a request of another epoch than its own. Clients and nodes
+    /// learn a newer epoch only from the catalog. A refusal would therefore stop the shard for as
+    /// long as the catalog has no majority.
     fn serves_other_epoch(&self, request: &ShardRequest) -> bool {
         let Some(state_machine) = self.state_machine().filter(|_| self.leads()) else {
             return false;
         };
+        // The sender has missed a split or merge, and so has a wrong range for this shard.
         if request.epoch < state_machine.shape_epoch() {
             return false;
         }
@@ -344,14 +384,18 @@ impl Replica {
         // may order another one. That does not matter to a request whose keys are checked.
         let has_same_range =
             request.epoch < self.descriptor.epoch && self.held.range == self.descriptor.range();
-        // A lease that is missing here may come with the right neighbor. A merge takes two epochs.
-        let may_be_merged = self.held.range.end.is_some()
-            && (self.descriptor.merge.is_some() || request.epoch > self.descriptor.epoch.next());
-        let knows = |id: &LeaseId| !may_be_merged || state_machine.lease(*id).is_some();
+        // A merge takes two epochs, so a request that is only one epoch ahead can't follow one.
+        let may_have_missed_merge = request.epoch > self.descriptor.epoch.next();
+        let has_right_neighbor = self.held.range.end.is_some();
+        let may_be_merged =
+            has_right_neighbor && (self.descriptor.merge.is_some() || may_have_missed_merge);
+        // Refusing all keepalives would cost clients their leases and locks. But a lease that is
+        // missing here may come with the right neighbor, so it must not be reported as expired.
+        let can_judge = |id: &LeaseId| !may_be_merged || state_machine.lease(*id).is_some();
         match &request.body {
             _ if has_same_range => true,
-            RequestBody::KeepAlive { leases } => leases.iter().all(knows),
-            RequestBody::LeaseOutside { id, .. } => knows(id),
+            RequestBody::KeepAlive { leases } => leases.iter().all(can_judge),
+            RequestBody::LeaseOutside { id, .. } => can_judge(id),
             body => is_safe_at_any_range(body),
         }
     }
@@ -372,7 +416,7 @@ impl Replica {
                 self.check_range(lock, &KeyEnd::Single)
             }
             RequestBody::Check { compares } => {
-                compares.iter().try_for_each(|c| self.check_range(&c.key, &c.end))
+                compares.iter().try_for_each(|compare| self.check_range(&compare.key, &compare.end))
             }
             RequestBody::Revision { range }
             | RequestBody::AsOf { range, .. }
@@ -399,12 +443,13 @@ impl Replica {
         self.check_space(&description, turn)?;
         description.check_format(turn.format)?;
         if description.lease.is_some_and(|id| id.0 == 0) {
-            // The log entry could not be decoded.
+            // No replica could decode a log entry with this id.
             let text = "the request names lease 0, which is not a valid id";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        if let Proposer::Leader(does) = description.proposer {
-            return Err(Failure::new(Code::Unsupported, format!("only a shard's leader {does}")));
+        if let Proposer::Leader(action) = description.proposer {
+            let text = format!("only a shard's leader {action}");
+            return Err(Failure::new(Code::Unsupported, text));
         }
         self.check_special_cases(&command.op, turn)?;
         self.check_target(&description, turn)?;
@@ -412,14 +457,12 @@ impl Replica {
         check_encoding(command)
     }
 
-    /// The checks that concern one command each, mostly against what only the leader knows.
+    /// Runs the checks that apply to only one kind of command. Most of them need what only the
+    /// leader knows, such as the requests that wait.
     fn check_special_cases(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
         match op {
             Op::Intent(IntentOp::Prepare { part, guards, .. })
-                if self.reads.have_waited_for(part, turn.now)
-                    || self.writes.have_waited_for(part, guards, turn.now)
-                    || self.is_session_ending(guards, turn.now)
-                    || self.timers.waiting_schedules.wait_for(part, turn.now) =>
+                if self.must_yield(part, guards, turn.now) =>
             {
                 atoll_base::cov_mark!("a transaction had to wait for those before it");
                 let text = "earlier requests are waiting for keys of the transaction";
@@ -432,7 +475,8 @@ impl Replica {
             Op::Intent(IntentOp::Prepare { .. })
                 if self.state_machine().is_some_and(|it| it.intent_bytes() >= INTENT_BYTES_MAX) =>
             {
-                let (shard, max) = (self.shard(), INTENT_BYTES_MAX);
+                let shard = self.shard();
+                let max = INTENT_BYTES_MAX;
                 let text =
                     format!("the open transactions of shard {shard} have {max} bytes, the limit");
                 Err(Failure::new(Code::Conflict, text))
@@ -441,22 +485,19 @@ impl Replica {
                 Calendar::check(schedule, turn.wall.0)
             }
             Op::CommitOnce(commit) => check_id(&commit.request),
-            // A call that won't wait takes no place, so the waiters of others don't stop it.
+            // A call that won't wait needs no place in the queue, so a full queue does not stop it.
             Op::Lock(LockOp::Acquire(acquire))
                 if self.timers.lock_waiters.len() >= turn.config.limits.waits_per_shard_max
                     && acquire.wait != Wait::No
-                    && self
-                        .state_machine()
-                        .and_then(|it| it.lock(&acquire.claim.lock))
-                        .is_some_and(|it| {
-                            it.busy.held + it.busy.waiting > 0 || it.delay_ms.is_some()
-                        }) =>
+                    && self.is_lock_taken(&acquire.claim.lock) =>
             {
-                let (shard, max) = (self.shard(), turn.config.limits.waits_per_shard_max);
+                let shard = self.shard();
+                let max = turn.config.limits.waits_per_shard_max;
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
                 Err(Failure::new(Code::Overloaded, text))
             }
             Op::Lock(op) => self.state_machine().map_or(Ok(()), |it| it.check_lock_bytes(op)),
+            // Readers' holds on the history refuse a compaction, unless the disk is full.
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.timers.history.check(self.shard(), *revision, turn.now)
             }
@@ -470,9 +511,29 @@ impl Replica {
         }
     }
 
+    /// Whether preparing `part` would delay requests that already wait for earlier transactions.
+    /// Otherwise one transaction after another could keep a key locked until those requests time
+    /// out.
+    fn must_yield(&self, part: &TxnOp, guards: &[Guard], now: Time) -> bool {
+        self.reads.have_waited_for(part, now)
+            || self.writes.have_waited_for(part, guards, now)
+            || self.is_session_ending(guards, now)
+            || self.timers.waiting_schedules.wait_for(part, now)
+    }
+
+    /// Whether a request for the lock may have to wait.
+    fn is_lock_taken(&self, name: &Bytes) -> bool {
+        let Some(lock) = self.state_machine().and_then(|state| state.lock(name)) else {
+            return false;
+        };
+        // A lock in its delay has neither holders nor waiters, but can't be granted either.
+        lock.busy.held + lock.busy.waiting > 0 || lock.delay_ms.is_some()
+    }
+
     /// Whether a guard belongs to a session that waits for its end (TIMER-6).
     fn is_session_ending(&self, guards: &[Guard], now: Time) -> bool {
-        let mut sessions = guards.iter().filter_map(|it| self.state_machine()?.session_of(it));
+        let mut sessions =
+            guards.iter().filter_map(|guard| self.state_machine()?.session_of(guard));
         sessions.any(|id| self.timers.is_ending(id, now)) && !injected_bug!(EndingSessionProlonged)
     }
 
@@ -506,12 +567,13 @@ impl Replica {
     fn check_put(&self, key: &[u8], value_bytes: usize, turn: &TurnContext) -> Result<(), Failure> {
         self.check_range(key, &KeyEnd::Single)?;
         let limits = &turn.config.limits;
-        let (key, value) = (key.len() as u64, value_bytes as u64);
-        limit("key", "bytes", key, limits.key_bytes_max, "key_bytes_max")?;
-        limit("value", "bytes", value, limits.value_bytes_max, "value_bytes_max")
+        limit("key", "bytes", key.len() as u64, limits.key_bytes_max, "key_bytes_max")?;
+        limit("value", "bytes", value_bytes as u64, limits.value_bytes_max, "value_bytes_max")
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
+        // The catalog has a higher limit, because it drops all shards of a keyspace in one
+        // transaction.
         let (max, setting) = if self.shard() == ShardId::SYSTEM {
             (CATALOG_TXN_PARTS_MAX, "keyspace system")
         } else {
@@ -522,6 +584,8 @@ impl Replica {
     }
 
     fn check_txn(&self, txn: &TxnOp, depth: u32, turn: &TurnContext) -> Result<(), Failure> {
+        // A request from this node's own gateway has passed no decoder. Once committed, a
+        // transaction that is nested too deeply to be decoded would stop every replica.
         if depth > DEPTH_MAX {
             let text = format!("transaction refused: it is nested deeper than {DEPTH_MAX} levels");
             return Err(Failure::new(Code::InvalidArgument, text));
@@ -552,7 +616,8 @@ impl Replica {
     fn refused_step(&self, body: &RequestBody, why: &Failure, turn: &TurnContext) -> Option<Place> {
         let RequestBody::Command(Command { op, .. }) = body else { return None };
         let (Target::Txn(txn) | Target::Part(txn)) = op.describe().target else { return None };
-        let is_refused = |step: &_| self.check_step(step, 1, turn).is_err_and(|it| it == *why);
+        let is_refused =
+            |step: &_| self.check_step(step, 1, turn).is_err_and(|failure| failure == *why);
         txn.place_of(|step| step.nested().is_none() && is_refused(step))
     }
 
@@ -573,13 +638,14 @@ impl Replica {
 
     fn start_txn_get(&mut self, caller: PendingRequest, get: TxnGet, turn: &mut TurnContext) {
         match get.step {
-            // Its reservation keeps the holder of the turn from writing, so a wait would help nobody.
+            // This transaction's reservation keeps the holder of the key's turn from writing. So
+            // waiting for that holder would help nobody.
             QueueStep::Read { .. } | QueueStep::Wait { .. }
                 if self.reservations.is_granted(get.txn) =>
             {
                 self.reads.push(caller, ReadOp::Get { key: get.key, at: None });
             }
-            // This response has no data, so it needs no confirmation.
+            // This response has no data, so the leader need not confirm its leadership for it.
             QueueStep::Read { .. } if self.reads.queues.must_wait(&get.key, get.txn) => {
                 turn.answer(caller, ResponseBody::Queued);
             }
@@ -601,8 +667,9 @@ impl Replica {
         };
         let age = self.reads.age(turn.now);
         let max = max.filter(|max| !(max.is_zero() && injected_bug!(ReadIndexSkipped)));
-        // No earlier confirmation satisfies a bound of zero.
-        if max.is_some_and(|max| age.is_none_or(|age| age > max || max.is_zero())) {
+        // A bound of zero asks for a linearizable read, which no earlier confirmation can serve.
+        let is_too_old = |max: Duration| max.is_zero() || age.is_none_or(|age| age > max);
+        if max.is_some_and(is_too_old) {
             atoll_base::cov_mark!("a stale read was too old and asked for a confirmation");
             // Serve it as a linearizable read, which fails without a confirmation.
             self.reads.push(caller, what);
@@ -613,7 +680,8 @@ impl Replica {
         }
         if let ReplicaState::Serving(state_machine) = &self.condition {
             if max.is_some() && what.is_locked(state_machine) {
-                // The transaction may have committed longer ago than the bound.
+                // An intent covers these keys. Its transaction may have committed in another shard
+                // longer ago than the bound, so the read waits for the outcome.
                 self.reads.push(caller, what);
                 return;
             }
@@ -669,14 +737,17 @@ fn check_list(body: &RequestBody) -> Result<(), Failure> {
     limit("request", unit, count as u64, max, "fixed")
 }
 
-/// Whether the request concerns only keys that it names, and ends if the leader is cut off.
+/// Whether a leader may serve the request although the sender may have another range for the shard.
+/// The request must concern only keys that it names, and must end if the leader is cut off.
 fn is_safe_at_any_range(body: &RequestBody) -> bool {
     match body {
         RequestBody::Command(command) => {
             let description = command.op.describe();
-            // The state machine checks the keys of a transaction's steps.
-            matches!(command.op, Op::Intent(_))
-                || !description.needs_whole_range && !matches!(description.target, Target::Shard)
+            let names_its_keys =
+                !description.needs_whole_range && !matches!(description.target, Target::Shard);
+            // A transaction that this leader has prepared must be able to end. The state machine
+            // checks the keys of its steps.
+            matches!(command.op, Op::Intent(_)) || names_its_keys
         }
         RequestBody::Stream(query) => query.stream().is_some(),
         // A primary that is cut off would serve stale reads without end.
@@ -699,7 +770,7 @@ fn is_safe_at_any_range(body: &RequestBody) -> bool {
     }
 }
 
-/// The step that aborts the transaction whose commit this is, as recovery does.
+/// If `command` commits a transaction, returns the command with which recovery would abort it.
 fn abort_of(command: &Command) -> Option<Op> {
     let anchor = match &command.op {
         Op::Intent(IntentOp::Commit { anchor, .. }) => anchor,
@@ -730,9 +801,12 @@ fn check_encoding(command: &Command) -> Result<(), Failure> {
     })
 }
 
-/// Rejects an id that could not be decoded from the log, or that no session's floor can pass.
+/// Rejects a command id that replicas could not decode from the log, or could not apply.
 fn check_id(id: &CommandId) -> Result<(), Failure> {
-    let (sequence, first) = (id.sequence, id.first_unacknowledged);
+    let sequence = id.sequence;
+    let first = id.first_unacknowledged;
+    // A session forgets a reply by raising its floor above that sequence, which would overflow in
+    // every replica.
     if sequence.0 == u64::MAX {
         let text = format!("request id refused: sequence {sequence}, limit {}", u64::MAX - 1);
         return Err(Failure::new(Code::InvalidArgument, text));
@@ -750,9 +824,11 @@ fn check_id(id: &CommandId) -> Result<(), Failure> {
 /// Returns a random id, so that a client of a previous cluster at the same address can't renew an
 /// unrelated lease.
 fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
-    // Each number is mixed in by itself: a small step in time could cancel one in the request id.
+    // Each number is mixed in by itself. With a plain XOR, a small step in time could cancel one in
+    // the request id, and two grants would get the same lease id.
     let numbers = [turn.wall.0, turn.now.0, caller.origin.0, caller.id];
-    let mixed = numbers.iter().fold(turn.config.seed, |mixed, it| Rng::new(mixed ^ it).next_u64());
+    let mixed =
+        numbers.iter().fold(turn.config.seed, |mixed, number| Rng::new(mixed ^ number).next_u64());
     LeaseId((mixed >> 1).max(1))
 }
 
@@ -771,7 +847,8 @@ impl Replica {
         }
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
         if self.shard() == ShardId::SYSTEM {
-            // A client's refresh waits for it.
+            // A client that refreshes its map of shards waits for this watch's first progress
+            // notice.
             self.watches.send_progress_now();
         }
         turn.answers.push(caller.answer(self.watches.start(caller, spec, state_machine)));

@@ -32,27 +32,35 @@ impl Replica {
         }
         let merge = self.ordered_merge(state_machine).map(Op::Merge);
         let Some(op) = merge.or_else(|| self.ordered_split().map(Op::Split)) else { return false };
-        let leaving = match &op {
+        // The first key that leaves this shard. The other steps of a merge give no keys away.
+        let leaving_from = match &op {
             Op::Split(split) => Some(&split.key),
             Op::Merge(MergeOp::Close(_)) => Some(&self.held.range.start),
             _ => None,
         };
-        if leaving.is_some() && self.skipped.paused_until(OwnWork::Reshaping, turn.now).is_some() {
+        let gives_keys_away = leaving_from.is_some();
+        // A step that has met a damaged block is not tried again at once. It can wait, because no
+        // other shard has acted on it yet.
+        if gives_keys_away && self.skipped.paused_until(OwnWork::Reshaping, turn.now).is_some() {
             self.members.waits_for = WAITING_FOR_DAMAGED_DATA.to_owned();
             return true;
         }
+        // The change records of the leaving keys are moved beforehand, in entries of their own.
         // Otherwise the split or merge would move all of the history in one entry.
-        let moves = !state_machine.is_closed();
-        let (moved, epoch) = (leaving.filter(|_| moves).cloned(), self.descriptor.epoch);
+        let epoch = self.descriptor.epoch;
+        let move_from = leaving_from.filter(|_| !state_machine.is_closed()).cloned();
         let must_move =
-            moved.as_ref().is_some_and(|it| !state_machine.has_moved_changes(it, epoch));
-        let must_wait = leaving.is_some() && state_machine.has_open_transactions();
-        if leaving.is_some() {
+            move_from.as_ref().is_some_and(|key| !state_machine.has_moved_changes(key, epoch));
+        let must_wait = gives_keys_away && state_machine.has_open_transactions();
+        if gives_keys_away {
+            // New transactions are refused only once the change records have been moved.
             self.reshaping.draining_since = draining_since.or((!must_move).then_some(turn.now));
         }
-        if let Some(key) = moved
-            && (must_move || must_wait && self.reshaping.move_again_at <= turn.now)
-            // These entries follow each other without a gap, so no barrier would succeed.
+        // Writes continue while the step waits for transactions, and their records are moved too.
+        let is_move_due = must_move || must_wait && self.reshaping.move_again_at <= turn.now;
+        if let Some(key) = move_from
+            && is_move_due
+            // The moves follow each other without a gap, so no barrier would succeed among them.
             && self.writes.pauses.until().is_none()
             && !self.is_pending(self.reshaping.moving)
             && !self.is_pending(self.reshaping.proposed)
@@ -68,7 +76,8 @@ impl Replica {
         self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
         if !must_move && !self.is_pending(self.reshaping.proposed) {
             if let Op::Split(_) = op {
-                // Behind the split, a grant would give its lease to the left half only.
+                // A grant that is still queued would be logged behind the split. Its lease would
+                // then exist only in the left half, and a lock in the right half would not find it.
                 let text = format!("shard {} is being split", self.shard());
                 self.writes.refuse_keyless(&Failure::new(Code::StaleEpoch, text), turn);
             }
@@ -101,20 +110,20 @@ impl Replica {
 
     /// Refuses requests that have to wait for a split or merge.
     pub(crate) fn check_reshaping(&self, body: &RequestBody, now: Time) -> Result<(), Failure> {
-        let (shard, described) = (self.shard(), &self.descriptor.end);
+        let shard = self.shard();
+        let is_range_changing = self.held.range.end != self.descriptor.end;
         // Requests without a key rely on the descriptor's range. A keep-alive continues while a
         // split waits: its response reports the range.
         let is_misrouted = match body {
             RequestBody::Command(command) => {
-                (self.held.range.end != *described || self.has_inherited_entries())
-                    && command.op.describe().needs_whole_range
+                // A new leader may have inherited a split that its descriptor does not show yet.
+                let may_change_range = is_range_changing || self.has_inherited_entries();
+                may_change_range && command.op.describe().needs_whole_range
             }
             RequestBody::Lease { .. }
             | RequestBody::Leases { .. }
             | RequestBody::Locks { .. }
-            | RequestBody::Stream(StreamQuery::List | StreamQuery::Targets(_)) => {
-                self.held.range.end != *described
-            }
+            | RequestBody::Stream(StreamQuery::List | StreamQuery::Targets(_)) => is_range_changing,
             RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
                 !self.held.range.includes(&self.descriptor.range())
             }
@@ -125,10 +134,11 @@ impl Replica {
             return Err(Failure::new(Code::StaleEpoch, text));
         }
         let RequestBody::Command(command) = body else { return Ok(()) };
-        let drains = |since| now.since(since).as_secs().is_multiple_of(DRAIN_PERIOD_SECS);
-        if matches!(command.op, Op::Intent(IntentOp::Prepare { .. }))
-            && self.reshaping.draining_since.is_some_and(drains)
-        {
+        // A split or merge waits for a moment without open transactions. Under steady load that
+        // comes only if new ones are refused, which happens in the first second of each period.
+        let is_draining = |since| now.since(since).as_secs().is_multiple_of(DRAIN_PERIOD_SECS);
+        let is_prepare = matches!(command.op, Op::Intent(IntentOp::Prepare { .. }));
+        if is_prepare && self.reshaping.draining_since.is_some_and(is_draining) {
             let text = format!("shard {shard} prepares no transaction until it is split or merged");
             return Err(Failure::new(Code::Overloaded, text));
         }
@@ -144,8 +154,11 @@ impl Replica {
             && core.term_at(self.applied.next()).is_some_and(|term| term < core.term())
     }
 
-    /// The cached response to a retried command whose keys a split has since divided, or which this
-    /// node refuses for a reason that an earlier copy may not have met, such as a lack of space.
+    /// The response that replaces `refusal` if the command may repeat an earlier copy.
+    ///
+    /// That copy may have been applied before a split divided its keys, before the disk became
+    /// full, or under other limits. The refusal would then wrongly say that nothing has happened.
+    /// Returns `None` if the refusal stands.
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
@@ -163,8 +176,11 @@ impl Replica {
             return None;
         }
         let stored = match self.state_machine()?.stored_reply(turn.engine.as_ref(), id, user) {
-            // That is no response: the caller would have to wait for its lock.
+            // A stored "queued" is no response, since the caller would still have to wait for its
+            // lock. So the caller gets the refusal.
             Ok(Some(Reply::Lock(LockReply::Queued { .. }))) => return None,
+            // A missing reply proves nothing while an earlier copy may be queued or proposed, or
+            // may be among the entries that a new leader has yet to apply. The caller retries.
             Ok(None) if !is_divided && self.writes.may_have(id) => {
                 let text = "write refused for now: an earlier copy of it may be in progress";
                 let failure = Failure::new(Code::Overloaded, text).with_happened(Happened::Maybe);
@@ -191,8 +207,9 @@ impl Replica {
         turn.wants_persist = true;
     }
 
-    /// A merge waits until this replica has state on disk, and is cancelled before the periodic
-    /// persist. A new replica may apply its first entry before or after it learns of the merge.
+    /// Requests a persist if a merge waits for this replica's first state on disk. The merge would
+    /// be cancelled before the periodic persist. A new replica may apply its first entry before or
+    /// after it learns of the merge, so both events call this.
     pub(crate) fn persist_for_merge(&self, turn: &mut TurnContext) {
         turn.wants_persist |= self.descriptor.merge.is_some() && self.persisted == LogIndex::ZERO;
     }
@@ -200,7 +217,7 @@ impl Replica {
     /// The epoch of the last split or step of a merge; zero until that survives a power loss.
     pub(crate) fn persisted_shape(&self) -> Epoch {
         let is_persisted = |index| index <= self.persisted || injected_bug!(MergedUnpersisted);
-        let persisted = self.state_machine().filter(|it| is_persisted(it.shape_index()));
-        persisted.map_or(Epoch::ZERO, |it| it.shape_epoch())
+        let persisted = self.state_machine().filter(|state| is_persisted(state.shape_index()));
+        persisted.map_or(Epoch::ZERO, |state| state.shape_epoch())
     }
 }
