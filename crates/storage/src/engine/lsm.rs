@@ -61,7 +61,9 @@ impl LsmEngine {
         let (tables, postponed) = opened.map_err(|cause| with_table_names(dir, cause))?;
         let store = LsmStore::start(tables, postponed, options.memtable_bytes.max(1))
             .map_err(|e| EngineError::Failed { during: "open", source: e.into() })?;
-        // A table that can't be read is no reason to fail the start.
+        // Without the ranges of deleted keys, the first scan after a restart would pass all their
+        // tombstones on its lane, which can take longer than an election timeout. They only save
+        // time, so a table that can't be read is no reason to fail the start.
         let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let (memtables, tables) = store.view();
             LsmView { memtables, tables }.recover_deleted_ranges(RECOVERED_ENTRIES_MAX);
@@ -77,19 +79,21 @@ impl LsmEngine {
     /// When the list of tables can't be written.
     pub fn drop_tables_outside(&self, kept: &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> {
         let tables = self.store.tables();
-        // A collection of values would report the files that are deleted here as missing.
+        // The collection of garbage in value files runs with the compactions, and would report the
+        // files that are deleted here as missing.
         tables.compactions.stop();
         tables.compactions.wait_until_idle();
-        let is_short = !tables.space.can_spare(self.disk_bytes()?);
+        let lacks_space = !tables.space.can_spare(self.disk_bytes()?);
         for (tree, handle) in tables.trees().iter().filter(|(tree, _)| **tree != Tree::Meta) {
             let is_kept = |keys: &lsm_tree::KeyRange| {
-                kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
+                kept.iter()
+                    .any(|(kept_tree, range)| kept_tree == tree && keys.overlaps_with_bounds(range))
             };
             let mut unused: Vec<_> = handle
                 .lsm()
                 .current_version()
                 .iter_tables()
-                .map(|it| it.metadata.key_range.clone())
+                .map(|table| table.metadata.key_range.clone())
                 .collect();
             unused.retain(|keys| !is_kept(keys));
             unused
@@ -99,14 +103,17 @@ impl LsmEngine {
                 })
                 .and_then(|()| tables.delete_unused_files(handle))
                 .map_err(|e| error("drop", e))?;
-            // This scans the kept keys. If some are damaged, any value file may have their values.
-            if is_short && let Ok(unused) = self.value_files_outside(*tree, kept) {
+            // Finding the unused value files takes a scan of all kept keys, so it is done only if
+            // the disk lacks space. If the scan fails, all files stay: any may have a value that is
+            // kept.
+            if lacks_space && let Ok(unused) = self.value_files_outside(*tree, kept) {
                 tables.retire_value_files(handle, unused);
             }
         }
         Ok(())
     }
 
+    /// The value files of `tree` to which no key in `kept` refers.
     fn value_files_outside(
         &self,
         tree: Tree,
@@ -115,9 +122,10 @@ impl LsmEngine {
         let handle = &self.store.tables().trees()[&tree];
         let all: BTreeSet<u64> = handle.values.files().in_use().map(|(number, _)| number).collect();
         let mut unused = &all - &self.store.tables().files_of_flush();
-        // Only now do the tables have all references to these files.
+        // `files_of_flush` has waited for a flush in progress. Only a view from after that has all
+        // references to the remaining files.
         let (_, view) = self.store.view();
-        let ranges = kept.iter().filter(|(of, _)| *of == tree);
+        let ranges = kept.iter().filter(|(kept_tree, _)| *kept_tree == tree);
         let scans =
             ranges.filter_map(|(_, range)| view.scan_stored(tree, *range, Direction::Forward));
         for pair in scans.flatten() {
@@ -168,16 +176,21 @@ impl LsmEngine {
         let scans = view
             .trees
             .keys()
-            .filter_map(|it| view.stored_entries(*it, everything, Direction::Forward));
-        scans.flatten().try_for_each(|entry| Reference::of(&entry?.1.unwrap_or_default()).map(drop))
+            .filter_map(|tree| view.stored_entries(*tree, everything, Direction::Forward));
+        for entry in scans.flatten() {
+            let (_, stored) = entry?;
+            Reference::of(&stored.unwrap_or_default())?;
+        }
+        Ok(())
     }
 
-    /// Whether the newest entry of the key is still this reference, or else a placeholder.
+    /// Whether the newest entry of the key is still `reference`. Without a reference, whether it is
+    /// still the placeholder of a lost value.
     fn has_entry(&self, tree: Tree, key: &[u8], reference: Option<&Reference>) -> bool {
         let (memtables, tables) = self.store.view();
-        let above = memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
+        let in_memory = memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
         // A table that can't be read does not show that the value is repaired.
-        let Ok(stored) = above.map_or_else(|| tables.get_stored(tree, key), Ok) else {
+        let Ok(stored) = in_memory.map_or_else(|| tables.get_stored(tree, key), Ok) else {
             return true;
         };
         stored.is_some_and(|stored| match reference {
@@ -205,6 +218,7 @@ impl LsmEngine {
     /// Expands range deletes into deletes of existing keys, including those that the batch puts.
     fn without_ranges(&self, batch: WriteBatch) -> Result<WriteBatch, EngineError> {
         let view = self.view();
+        // The last change of each key; `None` deletes it.
         let mut last: BTreeMap<(Tree, Bytes), Option<Bytes>> = BTreeMap::new();
         for op in batch.into_ops() {
             match op {
@@ -216,8 +230,8 @@ impl LsmEngine {
                 }
                 EngineOp::DeleteRange { tree, from, to } => {
                     let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                    for ((t, key), value) in last.range_mut((tree, from.clone())..) {
-                        if *t != tree || to.as_ref().is_some_and(|to| key >= to) {
+                    for ((changed_tree, key), value) in last.range_mut((tree, from.clone())..) {
+                        if *changed_tree != tree || to.as_ref().is_some_and(|to| key >= to) {
                             break;
                         }
                         *value = None;
@@ -239,6 +253,7 @@ impl LsmEngine {
 
 impl Engine for LsmEngine {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        // The library panics on a key that is too long to be stored.
         if can_exist(key) { self.store.get(tree, key) } else { Ok(None) }
     }
 
@@ -265,12 +280,13 @@ impl Engine for LsmEngine {
     }
 
     fn prepare(&self, batch: &mut WriteBatch) {
-        if batch.len() >= PREPARED_CHANGES_MIN
+        // `write` no longer sees the changes of a prepared batch. So it must have none that `write`
+        // would expand, refuse or note as a placeholder.
+        let can_prepare = batch.len() >= PREPARED_CHANGES_MIN
             && !batch.has_ranges()
             && check_batch(batch).is_ok()
-            && batch.ops().iter().all(|op| written_placeholder(op).is_none())
-            && self.store.wait_for_flushes()
-        {
+            && batch.ops().iter().all(|op| written_placeholder(op).is_none());
+        if can_prepare && self.store.wait_for_flushes() {
             batch.prepare();
         }
     }
@@ -284,7 +300,9 @@ impl Engine for LsmEngine {
             Some(prepared) => self.store.write_prepared(prepared, batch)?,
             None => self.store.write(batch)?,
         }
-        // Noted after the write, because `damaged_values` forgets what the engine does not have.
+        // A placeholder is listed at once, or a check would pass until its memtable is flushed.
+        // That must follow the write, because `damaged_values` forgets what the engine does not
+        // have.
         for (tree, key, stored) in placeholders {
             self.store.tables().values().note_placeholder(tree, &key, &stored);
         }
@@ -354,6 +372,7 @@ impl Engine for LsmEngine {
             tables.delete_unused_files(tree).map_err(|e| error("erasure", e))?;
             has_damage |= tree.values.files().damaged_count() > 0;
         }
+        // A damaged file keeps its dead values, so the erasure must not report success.
         if has_damage {
             return Err(failed("erasure", "a damaged file can't be rewritten"));
         }
@@ -362,7 +381,8 @@ impl Engine for LsmEngine {
 
     fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
         let trees = self.store.tables().trees();
-        trees.get(&tree).map_or(Ok(()), |it| verify_blocks(it, range).map_err(|e| error("scan", e)))
+        let Some(handle) = trees.get(&tree) else { return Ok(()) };
+        verify_blocks(handle, range).map_err(|e| error("scan", e))
     }
 
     fn verify_files(&self) -> FileVerifier {

@@ -162,9 +162,11 @@ pub trait Engine: Send + Sync {
         let _ = (tree, keys);
     }
 
-    /// Does most of the work of writing a large batch in advance, so that [`Engine::write`] is short.
-    /// It may block, and changes nothing in the engine. The batch may then no longer list its changes.
-    /// More can be added, except for range deletes that cover one of these keys.
+    /// Does most of the work of writing a large batch in advance, so that [`Engine::write`] is
+    /// short. It may block, and changes nothing in the engine.
+    ///
+    /// Afterwards the batch may no longer list its changes. Further changes can still be added to
+    /// it, but no range delete that covers a prepared key.
     fn prepare(&self, batch: &mut WriteBatch) {
         let _ = batch;
     }
@@ -173,14 +175,15 @@ pub trait Engine: Send + Sync {
     fn view(&self) -> Box<dyn ReadView>;
 
     /// As [`Engine::view`], for a reader that takes long. Only `trees` may be read from it. In
-    /// [`LsmEngine`] it keeps only the space that they have now, and it outlives their keyspace.
+    /// [`LsmEngine`] the view keeps only the files that these trees have now, and stays readable
+    /// after their keyspace is dropped.
     fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
         let _ = trees;
         self.view()
     }
 
     /// As [`Engine::view`], for an engine that gets no writes. In [`LsmEngine`] its forward scans
-    /// pass damaged blocks, and add them to `gaps`.
+    /// skip damaged blocks, and add them to `gaps`.
     fn rescue_view(&self, gaps: &Gaps) -> Box<dyn ReadView> {
         let _ = gaps;
         self.view()
@@ -226,8 +229,8 @@ pub trait Engine: Send + Sync {
         0
     }
 
-    /// The deleted keys that the scans of this thread have passed so far. The number differs between
-    /// replicas, so it may postpone work but must not decide the result of a command.
+    /// How many deleted keys the scans of this thread have skipped so far. The number differs
+    /// between replicas, so it may postpone work but must not decide the result of a command.
     fn passed_tombstones(&self) -> u64 {
         0
     }
@@ -237,8 +240,8 @@ pub trait Engine: Send + Sync {
         Backlog::default()
     }
 
-    /// The keyspaces whose flushes can't be merged, because one of them is damaged. They must get no
-    /// further writes: at a limit of unmerged flushes the whole engine fails.
+    /// The keyspaces whose compactions have stopped at a damaged table. They must get no further
+    /// writes: each flush adds a run, and at the limit of runs the whole engine fails.
     fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
         Vec::new()
     }
@@ -275,18 +278,20 @@ pub trait Engine: Send + Sync {
     /// As [`ReadView::get`], at the first bytes that fail their checks.
     fn check(&self) -> Result<(), EngineError>;
 
-    /// The damaged values that this run has met, and whose keys have not been written since. The
-    /// list is bounded. It reads no value file.
+    /// The damaged values that the engine has met since it was opened, and whose keys have not been
+    /// written since. The list is bounded. The call reads no value file.
     fn damaged_values(&self) -> Vec<DamagedValue> {
         Vec::new()
     }
 
-    /// Returns damaged values that reads have met since the last call; perhaps not all of many.
+    /// Returns the damaged values that reads have met since the last call. If there were many, it
+    /// may return only some of them.
     fn take_failed_reads(&self) -> Vec<DamagedValue> {
         Vec::new()
     }
 
-    /// Describes the damaged table that this run has met last, if it has gone on afterwards.
+    /// Describes the last damaged table that the engine has met since it was opened, if the engine
+    /// has continued to work despite it.
     fn damaged_table(&self) -> Option<String> {
         None
     }
@@ -299,7 +304,8 @@ pub trait Engine: Send + Sync {
     /// Reads the blocks that a scan of `range` needs from their files, past the engine's caches.
     ///
     /// # Errors
-    /// Those that the scan would meet in tables after a restart.
+    /// The errors that the scan would meet in the tables after a restart, when the caches are
+    /// empty.
     fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
         let _ = (tree, range);
         Ok(())
@@ -311,7 +317,8 @@ pub trait Engine: Send + Sync {
     }
 }
 
-/// Refuses a batch with a key that is empty or too long, or with a value against ENGINE-7.
+/// Refuses a batch with a key that is empty or too long, or with a value that reads would mistake
+/// for a reference to a value file (ENGINE-7).
 pub(crate) fn check_batch(batch: &WriteBatch) -> Result<(), EngineError> {
     for op in batch.ops() {
         if let EngineOp::Put { key, .. } | EngineOp::Delete { key, .. } = op

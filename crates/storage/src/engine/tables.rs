@@ -54,14 +54,17 @@ struct Flushes {
     persisted: PersistedMark,
     /// The next flush has its redo file, whole and durable.
     has_redo: bool,
-    /// The trees that have ingested their run of the next flush.
-    taken: BTreeSet<Tree>,
+    /// The trees that have ingested their run of the next flush. A retry skips them, so that it
+    /// needs no more space than was missing.
+    ingested: BTreeSet<Tree>,
     /// The trees that the redo file may have changes of.
     redo_trees: BTreeSet<Tree>,
-    /// The runs of the next flush that have a value file: its number, and the run with references.
+    /// For each run of the next flush whose large values are written: the number of their value
+    /// file, and the run with references in their place.
     separated: BTreeMap<Tree, (u64, Run)>,
     /// The value files that these runs or the redo file may refer to (VALUES-1).
     value_files: BTreeSet<u64>,
+    /// Lets the trees with small runs take turns in being written instead of postponed.
     rotation: Rotation,
 }
 
@@ -71,18 +74,20 @@ impl Flushes {
         self.persisted.count() + 1
     }
 
+    /// Durably records the end of a flush. A partial one has postponed changes, which stay in the
+    /// redo file.
     fn end(&mut self, trees: &Trees, is_partial: bool) -> std::io::Result<()> {
         match is_partial {
             true => self.persisted.record_partial(meta_version(trees))?,
             false => self.persisted.record(self.next(), meta_version(trees))?,
         }
         self.has_redo = false;
-        self.taken.clear();
+        self.ingested.clear();
         self.separated.clear();
         Ok(())
     }
 
-    /// The runs of the next flush as the tables get them.
+    /// The runs of the next flush as they are stored: with references in place of large values.
     fn stored<'a>(&'a self, runs: impl Iterator<Item = &'a (Tree, Run)>) -> Vec<(Tree, &'a Run)> {
         let separated = |tree| self.separated.get(tree).map(|(_, stored)| stored);
         runs.map(|(tree, run)| (*tree, separated(tree).unwrap_or(run))).collect()
@@ -117,11 +122,16 @@ impl Tables {
     pub(super) fn open(dir: &Path, options: &LsmOptions) -> Result<Self, EngineError> {
         RealDisk.create_dir_all(dir).map_err(|e| failed("open", e))?;
         let persisted = PersistedMark::open(&RealDisk, dir).map_err(|e| failed("open", e))?;
-        let (rows_bytes, range_cache_bytes) = (options.cache_bytes / 8, options.cache_bytes / 4);
+        let rows_bytes = options.cache_bytes / 8;
+        let range_cache_bytes = options.cache_bytes / 4;
         let space = FreeSpace::new(dir, options.compaction_free_bytes_min);
         let blocks = options.cache_bytes - rows_bytes - range_cache_bytes;
         let blocks = Arc::new(Cache::with_capacity_bytes(blocks));
-        let (root, count) = (dir.join("fjall"), persisted.count());
+        // The folder has the name and layout of the library `fjall`, which earlier builds used.
+        let root = dir.join("fjall");
+        let count = persisted.count();
+        // The log is compacted up to an acknowledged persist. Tables from before that one are
+        // therefore damaged, and not merely an earlier state from which the log could continue.
         let lost = |what: &str| {
             let reason = format!("{what}, but persist {count} was acknowledged");
             Err(EngineError::Damaged { during: "open", reason })
@@ -139,7 +149,6 @@ impl Tables {
         if meta_version(&trees) < persisted.meta_version() {
             return lost("the tables are in an earlier state");
         }
-        let (taken, redo_trees, separated, value_files, rotation) = Default::default();
         Ok(Self {
             space,
             compactions: Compactions::default(),
@@ -154,11 +163,11 @@ impl Tables {
             flushes: Mutex::new(Flushes {
                 persisted,
                 has_redo: false,
-                taken,
-                redo_trees,
-                separated,
-                value_files,
-                rotation,
+                ingested: BTreeSet::new(),
+                redo_trees: BTreeSet::new(),
+                separated: BTreeMap::new(),
+                value_files: BTreeSet::new(),
+                rotation: Rotation::default(),
             }),
             redo: RedoFile::new(dir),
             postponed_bytes_max: options.memtable_bytes / 4,
@@ -182,16 +191,18 @@ impl Tables {
             }
         };
         match number.checked_sub(flushes.persisted.count()) {
+            // The flush was completed, and the node stopped before it deleted the file.
             Some(0) if !flushes.persisted.needs_redo() => {
                 self.redo.remove().map(|()| None).map_err(|e| io_error("open", e))
             }
+            // The flush was interrupted, or has postponed changes.
             Some(1) => {
                 flushes.redo_trees = trees_of(&memtable.runs());
                 let memtable = self.with_values(&memtable, &mut flushes)?;
                 let mut runs = memtable.runs();
                 let later = flushes.rotation.postpone(&mut runs, self.postponed_bytes_max);
                 let ingested = self.ingest(runs, later, &mut flushes);
-                flushes.taken.clear();
+                flushes.ingested.clear();
                 flushes.separated.clear();
                 match ingested {
                     // The node starts and serves, and the flush is repeated until it fits.
@@ -213,8 +224,11 @@ impl Tables {
         let mut batch = WriteBatch::new();
         for (tree, run) in redo.runs() {
             let mut values = run.iter().filter_map(|(_, stored)| stored.as_ref());
-            let Some(reference) = values.find_map(|it| Reference::of(it).transpose()) else {
-                run.into_iter().for_each(|(key, value)| _ = batch.set(tree, key, value));
+            let Some(reference) = values.find_map(|stored| Reference::of(stored).transpose())
+            else {
+                for (key, value) in run {
+                    batch.set(tree, key, value);
+                }
                 continue;
             };
             let number = reference?.file;
@@ -222,7 +236,9 @@ impl Tables {
             let handle = self.tree_for_write(tree)?;
             match handle.values.files().resolve_run(&run) {
                 Ok(resolved) => {
-                    resolved.into_iter().for_each(|(key, value)| _ = batch.set(tree, key, value));
+                    for (key, value) in resolved {
+                        batch.set(tree, key, value);
+                    }
                     flushes.separated.insert(tree, (number, run));
                 }
                 Err(EngineError::DamagedValue(_)) => {
@@ -236,9 +252,12 @@ impl Tables {
         Ok(memtable)
     }
 
-    /// Makes a memtable durable, atomically. Writes it and what the last flush has `postponed` to the
-    /// tables, except for the changes that it returns, of at most `postponed_bytes_max`. After an
-    /// error it must be retried with the same memtables.
+    /// Makes `memtable` durable, atomically, and writes it to the tables together with the changes
+    /// that the last flush has `postponed`.
+    ///
+    /// Returns the changes that this flush postpones in turn. They have at most
+    /// `postponed_bytes_max`, and are durable in the redo file. After an error the flush must be
+    /// retried with the same memtables.
     pub(super) fn flush(
         &self,
         postponed: Option<&Memtable>,
@@ -249,11 +268,12 @@ impl Tables {
         let mut runs = runs_of(postponed.into_iter().chain([memtable]));
         let later = flushes.rotation.postpone(&mut runs, postponed_bytes_max);
         runs.iter().try_for_each(|(tree, run)| self.separate(*tree, run, &mut flushes))?;
-        // Postponed changes are in the redo file already.
+        // A retry does not write the redo file again, which would take its space twice. An empty
+        // memtable needs none, because postponed changes are in the last redo file already.
         if !flushes.has_redo && memtable.bytes() > 0 {
             let later_runs = runs_of(&later);
             let all_runs = || runs.iter().chain(&later_runs);
-            // After an error the file may be the old or the new one.
+            // After an error the file may be the old or the new one, so the trees of both count.
             flushes.redo_trees.extend(trees_of(all_runs()));
             let written = self.redo.write(flushes.next(), &flushes.stored(all_runs()));
             written.map_err(|e| io_error("flush", e))?;
@@ -266,7 +286,7 @@ impl Tables {
 
     /// Writes the value file of a run, if it needs one.
     fn separate(&self, tree: Tree, run: &Run, flushes: &mut Flushes) -> Result<(), EngineError> {
-        let is_done = flushes.separated.contains_key(&tree) || flushes.taken.contains(&tree);
+        let is_done = flushes.separated.contains_key(&tree) || flushes.ingested.contains(&tree);
         let mut values = run.iter().filter_map(|(_, value)| value.as_ref());
         let is_needed = tree != Tree::Meta && values.any(|value| is_separable(value));
         if is_done || !is_needed {
@@ -292,13 +312,15 @@ impl Tables {
         self.compactions.check()?;
         self.range_cache.flush_begins();
         for (tree, run) in runs {
-            if flushes.taken.contains(&tree) {
+            if flushes.ingested.contains(&tree) {
                 continue;
             }
             let separated = flushes.separated.get(&tree).map(|(_, stored)| stored);
-            if !self.space.fits(separated.unwrap_or(&run))
-                || self.trees().get(&tree).is_some_and(|it| !self.has_room(it))
-            {
+            // Runs pile up to the limit if compactions lack disk space, so both count as a full
+            // disk.
+            let fits = self.space.fits(separated.unwrap_or(&run))
+                && self.trees().get(&tree).is_none_or(|handle| self.has_room(handle));
+            if !fits {
                 return Err(EngineError::DiskFull { during: "flush" });
             }
             self.rows.renew(tree, &run);
@@ -309,12 +331,14 @@ impl Tables {
             let deleted = estimate_deleted_bytes(&handle.lsm(), &stored).unwrap_or(0);
             let garbage = estimate_garbage(&handle, &stored).unwrap_or(0);
             for (key, value) in &stored {
-                value.iter().for_each(|value| self.values().note_placeholder(tree, key, value));
+                if let Some(value) = value {
+                    self.values().note_placeholder(tree, key, value);
+                }
             }
             handle.ingest(stored).map_err(|e| error("flush", e))?;
             handle.deleted_bytes.fetch_add(deleted, Relaxed);
             handle.values.new_garbage_bytes.fetch_add(garbage, Relaxed);
-            flushes.taken.insert(tree);
+            flushes.ingested.insert(tree);
         }
         self.range_cache.flush_ended();
         self.measure_backlog();
@@ -327,13 +351,14 @@ impl Tables {
         Ok(postponed)
     }
 
-    /// Updates [`Self::backlog`]. Slower writers don't help compactions that lack disk space.
+    /// Updates [`Self::backlog`], by which lanes slow writers down. It leaves out what slower
+    /// writers would not help: compactions that have stopped at damage, or that lack disk space.
     pub(super) fn measure_backlog(&self) {
         let stalled = self.compactions.stalled_keyspaces();
-        let is_stalled = |tree: &Tree| tree.keyspace().is_some_and(|it| stalled.contains(&it));
+        let is_stalled = |tree: &Tree| tree.keyspace().is_some_and(|id| stalled.contains(&id));
         let trees = self.trees();
-        let others = trees.iter().filter(|(tree, _)| !is_stalled(tree));
-        let runs = others.map(|(_, it)| it.lsm().l0_run_count()).max();
+        let compacting = trees.iter().filter(|(tree, _)| !is_stalled(tree));
+        let runs = compacting.map(|(_, handle)| handle.lsm().l0_run_count()).max();
         let runs = runs.filter(|_| !self.compactions.is_space_requested());
         self.backlog.store(runs.map_or(0, backlog::of_runs), Relaxed);
     }
@@ -351,7 +376,7 @@ impl Tables {
     /// Lets compaction catch up for a while if a tree has many runs, unless it lacks the space.
     pub(super) fn wait_for_compaction(&self) {
         let until = Instant::now() + RUNS_WAIT_MAX;
-        while self.trees().values().any(|it| it.lsm().l0_run_count() >= RUNS_MAX)
+        while self.trees().values().any(|handle| handle.lsm().l0_run_count() >= RUNS_MAX)
             && !self.compactions.is_space_requested()
             && Instant::now() < until
         {
@@ -366,8 +391,9 @@ impl Tables {
 
     /// Waits until the views of all earlier states of the tables have ended.
     pub(super) fn outlast_views(&self) -> Result<(), EngineError> {
-        let (now, began) = (self.visible_seqno.get(), Instant::now());
-        while self.oldest_in_use().min(self.long_views.advance(now)) < now {
+        let current = self.visible_seqno.get();
+        let began = Instant::now();
+        while self.oldest_in_use().min(self.long_views.advance(current)) < current {
             if began.elapsed() > Duration::from_mins(1) {
                 let why =
                     "a long read, such as a snapshot for another node, still uses the old files";
@@ -394,6 +420,8 @@ impl Tables {
         handle: &StoredTree,
         numbers: impl IntoIterator<Item = u64>,
     ) {
+        // The tables are published first, or a file could be deleted to which the published ones
+        // still refer.
         handle.publish();
         handle.values.retire(numbers, self.visible_seqno.get());
         handle.values.delete_unused(self.oldest_in_use());
@@ -474,7 +502,8 @@ impl Tables {
         flushed: impl IntoIterator<Item = &'a Arc<Memtable>>,
     ) -> TablesView {
         let _hold = self.watermark.hold();
-        let (seqno, trees) = (self.visible_seqno.get(), self.trees());
+        let seqno = self.visible_seqno.get();
+        let trees = self.trees();
         let stamp = self.range_cache.settle(stamp, flushed);
         TablesView { seqno, _hold, trees, range_cache: Arc::clone(&self.range_cache), stamp }
     }
@@ -537,7 +566,8 @@ fn newest_value(handle: &StoredTree, key: &[u8]) -> Result<Option<Bytes>, Engine
         let Some(stored) = stored.map(|it| Bytes::copy_from_slice(&it)) else { return Ok(None) };
         let Some(reference) = Reference::of(&stored)? else { return Ok(Some(stored)) };
         let files = handle.values.files();
-        // No view keeps the file. If it was deleted just now, the key has a newer entry.
+        // This read has no view that would keep the file. If the file was deleted just now, the key
+        // has a newer entry, so the lookup is repeated. A file that is missing twice is an error.
         let was_missing = missing_file.replace(reference.file) == Some(reference.file);
         if files.contains(reference.file) || was_missing {
             return files.read(key, &reference).map(Some);
@@ -568,7 +598,8 @@ fn tree_opener(
 ) -> OpenTree {
     let files = Arc::new(DescriptorTable::new(files_max as usize));
     Box::new(move |config, tree| {
-        // The cache rejects a large block, so each lookup would read a whole filter again.
+        // Filters are partitioned, because the cache rejects a large block. Each lookup would
+        // otherwise read a whole filter again.
         let config = config
             .use_cache(Arc::clone(&blocks))
             .use_descriptor_table(Some(Arc::clone(&files)))
