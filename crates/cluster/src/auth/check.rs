@@ -33,10 +33,10 @@ pub enum Denied {
         keyspace: String,
         /// To which keys, as text.
         keys: String,
-        /// The same for the log, which has no whole keys.
+        /// As `keys`, but with only the beginning of each key. The node's log shows no whole keys.
         prefixes: String,
     },
-    /// Nothing, but the request can't be checked, for this reason.
+    /// The request can't be decoded, for this reason, so its permissions can't be checked.
     Malformed(Failure),
     /// Any permission in this keyspace.
     Keyspace(String),
@@ -64,6 +64,8 @@ impl Check<'_> {
     /// Checks a request. `catalog` names the keyspaces of guards.
     pub fn request(self, body: &RequestBody, catalog: &Catalog) -> Result<(), Denied> {
         let request = body.describe();
+        // The partitions of a stream are in a hidden keyspace. Users reach them by their
+        // permissions on the stream, in the keyspace that they see.
         if self.rights.level() == Level::User
             && let Some((keyspace, stream)) = catalog.stream_in(self.keyspace)
         {
@@ -125,6 +127,9 @@ impl Check<'_> {
             Right::Write => self.target(Action::Write, command.target),
             Right::ReadWrite => self.target(Action::ReadWrite, command.target),
             Right::Part(key) => {
+                // Every step of a transaction over several shards needs a permission. Otherwise a
+                // user without any could store empty intents, which block splits, or resolve the
+                // transactions of others.
                 if let Target::Part(part) = command.target {
                     self.txn(part)?;
                 }
@@ -165,12 +170,16 @@ impl Check<'_> {
     }
 
     fn partition_op(self, op: &Op, stream: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
-        let has_keys =
-            |txn: &TxnOp| !txn.compares.is_empty() || txn.any_step(|it| it.on_stream().is_none());
-        let consumes = |txn: &TxnOp| txn.any_step(|it| it.describe().needs_read);
+        let has_keys = |txn: &TxnOp| {
+            !txn.compares.is_empty() || txn.any_step(|step| step.on_stream().is_none())
+        };
+        // The tokens of deliveries are serial numbers. If `Write` were enough, a user who may only
+        // publish could acknowledge a worker's job, and so remove it undone.
+        let consumes = |txn: &TxnOp| txn.any_step(|step| step.describe().needs_read);
         let command = op.describe();
         self.guards(command.guards, catalog)?;
         match (command.partition_right, command.target) {
+            // A permission on the stream gives none on the keys of its hidden keyspace.
             (_, Target::Txn(txn) | Target::Part(txn)) if has_keys(txn) => self.root(),
             (Right::Write, Target::Txn(txn) | Target::Part(txn)) if consumes(txn) => {
                 self.stream(Action::ReadWrite, stream)
@@ -212,13 +221,16 @@ impl Check<'_> {
     /// Checks the keys of a transaction, in both branches. Without keys it still needs a
     /// permission in the keyspace. See also [`Self::attachments`].
     pub fn txn(self, txn: &TxnOp) -> Result<(), Denied> {
+        // Without the second check, a user without any role could write transactions without keys
+        // to the log of any keyspace, even the catalog's.
         self.txn_keys(txn).and_then(|()| self.member())
     }
 
     fn txn_keys(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
-        let count = if injected_bug!(SecondBranchUnchecked) { txn.then.len() } else { usize::MAX };
-        txn.own_steps().take(count).map(TxnStep::describe).try_for_each(|step| {
+        let checked_steps =
+            if injected_bug!(SecondBranchUnchecked) { txn.then.len() } else { usize::MAX };
+        txn.own_steps().take(checked_steps).map(TxnStep::describe).try_for_each(|step| {
             let change = if step.needs_read { Action::ReadWrite } else { Action::Write };
             match step.target {
                 StepTarget::Set(key) => self.key(change, key),
@@ -268,7 +280,8 @@ impl Check<'_> {
         if self.root().is_ok() || !self.rights.ranges(action, self.keyspace).is_empty() {
             return Ok(());
         }
-        let [keys, prefixes] = ["any key"; 2].map(str::to_owned);
+        let keys = "any key".to_owned();
+        let prefixes = keys.clone();
         Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys, prefixes })
     }
 
@@ -296,7 +309,8 @@ impl Check<'_> {
             KeyEnd::ToEnd if start.is_empty() => "all keys".to_owned(),
             KeyEnd::ToEnd => format!("the keys from \"{}\"", shown(start)),
         };
-        let (keys, prefixes) = (describe(shown), describe(atoll_base::secret::key_prefix));
+        let keys = describe(shown);
+        let prefixes = describe(atoll_base::secret::key_prefix);
         Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys, prefixes })
     }
 
@@ -305,13 +319,15 @@ impl Check<'_> {
         if is_internal(self.keyspace) { self.root() } else { Ok(()) }
     }
 
-    /// Refuses a request that can't be decoded. Only that of `root` is left to its service.
+    /// Refuses a request that can't be decoded, and names the cause. A request of `root` needs no
+    /// check, so it passes, and its service reports the error.
     pub fn malformed(self, failure: Failure) -> Result<(), Denied> {
         self.root().map_err(|_| Denied::Malformed(failure))
     }
 
     /// Checks a request that needs the role `root`.
     pub fn root(self) -> Result<(), Denied> {
+        // In the mode `observe` every caller passes, except for the management of users.
         if self.rights.level() > Level::User { Ok(()) } else { Err(Denied::Root) }
     }
 }
@@ -352,7 +368,8 @@ impl fmt::Display for Denied {
                 (usage.action(), keyspace, format!("the keys, locks or streams of lease {id}"))
             }
         };
-        let (action, keyspace) = (action.name(), shown(keyspace.as_bytes()));
+        let action = action.name();
+        let keyspace = shown(keyspace.as_bytes());
         write!(f, "has no {action} permission for {keys} in keyspace {keyspace}")
     }
 }

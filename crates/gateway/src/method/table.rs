@@ -109,7 +109,9 @@ fn works_on(
     if queues.is_empty() {
         return call.keyspace(keyspace).stream(ReadWrite, stream);
     }
-    queues.iter().try_for_each(|it| call.keyspace(&it.keyspace).stream(ReadWrite, &it.stream))
+    queues
+        .iter()
+        .try_for_each(|queue| call.keyspace(&queue.keyspace).stream(ReadWrite, &queue.stream))
 }
 
 fn admin(method: &str) -> Option<Need> {
@@ -233,6 +235,8 @@ fn streams(method: &str) -> Option<Method> {
         // The service checks the subjects of these two.
         "Create" => unary(field!(pb::StreamCreateRequest, Write, stream)),
         "SetSubjects" => unary(field!(pb::StreamSetSubjectsRequest, ReadWrite, stream)),
+        // This needs more than `Write`, or a producer could delete the stream with its messages and
+        // its subjects.
         "Delete" => unary(message!(|call, m: pb::StreamDeleteRequest| {
             call.catalog
                 .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))
@@ -279,7 +283,8 @@ fn streams(method: &str) -> Option<Method> {
             works_on(call, (&m.keyspace, &m.stream), &m.queues)
         })),
         "GetJobStatus" => unary(message!(|call, m: pb::StreamGetJobStatusRequest| {
-            let (check, prefix) = (call.keyspace(&m.keyspace), outcome_prefix(&m.stream, &m.name));
+            let check = call.keyspace(&m.keyspace);
+            let prefix = outcome_prefix(&m.stream, &m.name);
             check.stream(Read, &m.stream)?;
             let key = |name: &[u8]| Bytes::from([&prefix, name].concat());
             check.key(Read, &key(b"progress")).and(check.key(Read, &key(b"result")))
@@ -296,6 +301,8 @@ fn streams(method: &str) -> Option<Method> {
             check.key(ReadWrite, &join_prefix(&m.last_stream))
         }))
         .lasting(Long),
+        // The tokens of deliveries are serial numbers. If `Write` were enough for these four, a
+        // user who may only publish could settle a worker's job.
         "Ack" => unary(field!(pb::StreamAckRequest, ReadWrite, stream)),
         "Nak" => unary(field!(pb::StreamNakRequest, ReadWrite, stream)),
         "Reject" => unary(field!(pb::StreamRejectRequest, ReadWrite, stream)),
@@ -322,7 +329,7 @@ fn etcd_kv(method: &str) -> Option<Need> {
         "Txn" => message!(|call, m: etcd::TxnRequest| {
             let mut leases = Vec::new();
             call.etcd_txn(m, &mut leases)?;
-            // The transaction may have no keys.
+            // A transaction without keys has passed all checks so far, but would still be logged.
             call.etcd.member()?;
             if leases.is_empty() { Ok(()) } else { call.etcd.leases(Attach, leases) }
         }),
@@ -412,7 +419,7 @@ pub(crate) fn manages_users(rights: &Rights) -> Result<(), Denied> {
     if rights.level() >= Level::Root { Ok(()) } else { Err(Denied::Root) }
 }
 
-/// The decoder's text names each level of a nested message before the cause.
+/// Returns only the cause. The decoder's own text first names each level of a nested message.
 fn decode_error(error: &prost::DecodeError) -> String {
     format!(
         "the request can't be decoded: {}",
@@ -432,9 +439,10 @@ impl CheckInput<'_> {
 
     /// Checks that the caller may hold the history of these keyspaces.
     fn snapshot(&self, mut names: Vec<String>, as_of_ms: Option<u64>) -> Result<(), Denied> {
+        // An empty list stands for the default keyspace, as an empty name does.
         names.resize(names.len().max(1), String::new());
         names.iter().try_for_each(|name| match as_of_ms {
-            // The bounds of its parts may be any keys.
+            // The response names the bounds of the snapshot's parts, which may be any keys.
             Some(_) => self.keyspace(name).all_keys(Read),
             None => self.keyspace(name).some_key(Read),
         })
@@ -444,6 +452,7 @@ impl CheckInput<'_> {
     fn guarded<'a>(&'a self, name: &'a str, guards: &[pb::Guard]) -> Result<Check<'a>, Denied> {
         for guard in guards {
             match (guard.keyspace_id, guard.keyspace.as_str()) {
+                // A guard that names no keyspace is for a lock in the keyspace of the request.
                 (0, "") => self.keyspace(name).key(Write, &guard.lock),
                 (id, "") => self.catalog.with(|catalog| {
                     let keyspace = catalog.keyspace_name(KeyspaceId(id)).unwrap_or_default();
@@ -470,7 +479,8 @@ impl CheckInput<'_> {
         }
     }
 
-    /// The service refuses a malformed ticket.
+    /// Checks the key that anchors a ticket's transaction, because asking for the outcome writes to
+    /// that key's shard. A malformed ticket passes, and the service refuses it.
     fn ticket(&self, text: &str) -> Result<(), Denied> {
         let Ok(ticket) = text.parse::<TxnTicket>() else { return Ok(()) };
         self.catalog.with(|catalog| match catalog.keyspace_name(ticket.anchor().keyspace) {
@@ -501,7 +511,9 @@ impl CheckInput<'_> {
     /// Checks the keys, and collects the leases of puts. The decoder limits the depth.
     fn etcd_txn(&self, txn: etcd::TxnRequest, leases: &mut Vec<LeaseAt>) -> Result<(), Denied> {
         use etcd::request_op::Request;
-        txn.compare.into_iter().try_for_each(|c| self.etcd_read(&c.key, c.range_end))?;
+        txn.compare
+            .into_iter()
+            .try_for_each(|compare| self.etcd_read(&compare.key, compare.range_end))?;
         let mut steps = txn.success.into_iter().chain(txn.failure).filter_map(|op| op.request);
         steps.try_for_each(|step| match step {
             Request::RequestRange(range) => self.etcd_read(&range.key, range.range_end),
