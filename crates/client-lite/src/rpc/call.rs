@@ -59,7 +59,10 @@ pub(crate) struct Inner {
     pub(crate) key_order: KeyOrder,
     pub(crate) quota_waits: QuotaWaits,
     pub(crate) lock_keyspaces: LockKeyspaces,
+    /// The number of refreshes requested so far. A caller waits until the watcher has served its
+    /// own.
     refreshes: AtomicU64,
+    /// The number of attempts sent so far. Each adds to the budget of `retries`.
     calls: AtomicU64,
     retries: Mutex<Retries>,
     /// The number of unfinished cross-shard transactions.
@@ -129,15 +132,18 @@ impl Inner {
         let mut id_guard: Option<CommandIdGuard> = None;
         let mut user = None;
         let mut first = FirstAttempt::none();
-        // An earlier request with the same deadline may have waited for a quota.
+        // Bulk work, such as an import, waits for rate quotas instead of failing halfway. An
+        // earlier request with the same deadline may have used it up in such a wait.
         let is_bulk = is_waiting_for_rate_quotas();
         if is_bulk && deadline <= Instant::now() {
             deadline = Instant::now() + self.options.timeout;
         }
         loop {
-            let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
+            let route =
+                self.locate(dest, deadline).await.map_err(|failure| call.on_no_route(failure))?;
             let mut body = body(&route);
-            // An id from before an upgrade is shared, so its retries must not claim it for a user.
+            // The user is chosen only before the command has an id, and stays the same for all
+            // retries under that id. A shard refuses a user's command in the session of another.
             if id_guard.is_none() {
                 user = self.user_of(&route, &body);
             }
@@ -158,7 +164,10 @@ impl Inner {
                 return Ok((route.shard, response));
             }
             let timeout = call.attempt_timeout(route.protocol);
-            let until = timeout.map_or(deadline, |it| deadline.min(Instant::now() + it));
+            let until = timeout.map_or(deadline, |timeout| deadline.min(Instant::now() + timeout));
+            // A leaderless read moves on to the next replica at `until`. Its first attempt stays
+            // open meanwhile, or a read that is merely slow would fail although it fits the
+            // deadline.
             let may_stay_open =
                 route.protocol == Protocol::Leaderless && until < deadline && call.is_read();
             let result = if may_stay_open && !first.is_open() {
@@ -173,6 +182,8 @@ impl Inner {
                 (Ok(response), _) => return Ok((route.shard, response)),
             };
             call.place = place;
+            // A gateway's call holds memory that all its clients share, so it does not wait for a
+            // quota.
             if atoll_client_connection::observer::is_awaited() {
                 call.end_at_quota();
             }
@@ -181,20 +192,23 @@ impl Inner {
                 deadline = deadline.max(now + self.options.timeout);
             }
             let remaining = deadline.saturating_duration_since(now);
-            let next =
-                match failure.code == Code::DeadlineExceeded && until <= now && until < deadline {
-                    true => call.on_timeout(failure, remaining, &mut self.retries()),
-                    false => call.on_failure(failure, remaining, &mut self.retries()),
-                };
-            if let Some(expired) = id_guard.take_if(|it| Some(it.id) == next.expired_id) {
+            // The attempt's own timeout has passed, which is earlier than the call's deadline.
+            let has_timed_out =
+                failure.code == Code::DeadlineExceeded && until <= now && until < deadline;
+            let next = if has_timed_out {
+                call.on_timeout(failure, remaining, &mut self.retries())
+            } else {
+                call.on_failure(failure, remaining, &mut self.retries())
+            };
+            if let Some(expired) = id_guard.take_if(|guard| Some(guard.id) == next.expired_id) {
                 expired.retire();
             }
             self.follow(next, &route, deadline).await?;
         }
     }
 
-    /// A lock ends with its keyspace, and with that keyspace's name. A shard can't tell, since it
-    /// compares only tokens of one id.
+    /// Refuses a guard whose lock has ended because its keyspace was dropped, replaced or renamed.
+    /// The client has to check that, since a shard compares only the tokens of one keyspace id.
     pub(crate) fn check_guards(&self, guards: &[Guard]) -> Result<(), Refused> {
         let has_ended = |guard: &Guard| {
             let catalog = &self.map.load().catalog;
@@ -248,8 +262,8 @@ impl Inner {
         }
     }
 
-    /// The user of the gateway's current call, if the shard records users. Such users share no
-    /// client id (SESSION-7).
+    /// The user of the gateway's current call. Each user has client ids of its own (SESSION-7). The
+    /// catalog's shard records no users.
     pub(crate) fn caller(&self, route: &Route) -> Option<Arc<str>> {
         atoll_client_connection::observer::user_of_commands()
             .filter(|_| route.shard != ShardId::SYSTEM)
@@ -296,7 +310,9 @@ impl Inner {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let mut map = self.map.load();
         if check_format(&body, map.catalog.format()).is_err() {
-            // This map may be older than an upgrade, after which an earlier copy was applied.
+            // This refusal is final, and says that nothing has happened. But the map may be older
+            // than an upgrade after which an earlier copy was applied, so only the newest map may
+            // refuse.
             drop(map);
             self.boxed_newest_map(deadline).await?;
             map = self.map.load();
@@ -309,7 +325,8 @@ impl Inner {
             (RequestBody::Leaderless(_) | RequestBody::Members(_) | RequestBody::Status, _)
             | (_, Protocol::Raft | Protocol::PrimaryBackup) => {}
             (body, Protocol::Leaderless) => {
-                LeaderlessOp::of(body).map_err(|it| unsupported(map.holder(route.shard), it))?;
+                LeaderlessOp::of(body)
+                    .map_err(|what| unsupported(map.holder(route.shard), what))?;
             }
         }
         if let RequestBody::Command(command) = &mut body
@@ -320,6 +337,8 @@ impl Inner {
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);
         let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        // A leader that is paused keeps its connection open. So a slow call asks the other voters,
+        // and ends once another node leads.
         sessions.session().call_leader(request, || Box::pin(self.new_leader(route))).await
     }
 
@@ -362,6 +381,8 @@ impl Inner {
             let is_resharded = matches!(dest, Where::Keys { .. } | Where::Shard(_))
                 && failure.code == Code::StaleEpoch;
             let is_retryable = failure.code != Code::NotFound && !is_resharded;
+            // Even such a failure counts only after one refresh, since the map may have been
+            // outdated.
             if refreshes > 0 && !is_retryable {
                 return Err(failure);
             }
@@ -423,7 +444,7 @@ impl Inner {
             let ticket = self.refreshes.fetch_add(1, Ordering::AcqRel) + 1;
             self.refresh.notify_one();
             let mut outcome = self.outcome.clone();
-            let served = outcome.wait_for(|o| o.served >= ticket);
+            let served = outcome.wait_for(|outcome| outcome.served >= ticket);
             let late = || {
                 let text = "deadline passed while the shard map was fetched";
                 Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No)
@@ -455,12 +476,14 @@ impl Inner {
     /// As `refresh_map`, but waits until the deadline for an election, a starting node or a
     /// reconnect.
     pub(crate) async fn newest_map(&self, deadline: Instant) -> Result<(), Failure> {
+        // At the deadline the last refresh may report only that. The failure before it names the
+        // cause.
         let mut cause = None;
         loop {
             let Err(failure) = self.refresh_map(deadline).await else { return Ok(()) };
-            let is_unknown =
+            let has_never_connected =
                 failure.code == Code::Unreachable && self.map.load().catalog.cluster().is_none();
-            if failure.retry == Retry::Never || is_unknown {
+            if failure.retry == Retry::Never || has_never_connected {
                 return Err(failure);
             }
             if Instant::now() >= deadline {
@@ -502,17 +525,22 @@ impl Inner {
             let Next { target, leader, wait, end, .. } = next;
             let Route { shard, node, .. } = route;
             tracing::trace!(%shard, %node, ?wait, ?target, ?end, "retry");
-            // A hint without an address would send the next attempt to the first voter again.
+            // A hint at a leader without a known address is ignored. It would send every attempt to
+            // the first voter, even if that is dead.
             let has_address = |node: &NodeId| self.map.load().node(*node).is_ok();
             match target {
                 Target::Same => {}
                 Target::Node(node) if has_address(&node) => route.state.learn_leader(Some(node)),
                 Target::Node(_) | Target::Another => route.state.learn_leader(self.another(route)),
                 Target::Refreshed => {
-                    route.child.iter().for_each(|child| child.leave_parent());
+                    if let Some(child) = &route.child {
+                        child.leave_parent();
+                    }
                     let soon = deadline.min(Instant::now() + Duration::from_secs(1));
                     if self.refresh_map(soon).await.is_err() {
-                        // Without a newer map, only the leader may serve the request.
+                        // The catalog is unavailable, and only a leader serves a request with an
+                        // old epoch. It may have joined in the change that this map lacks, so a
+                        // follower's hint comes before the map's other members.
                         route.state.learn_leader(
                             leader.filter(has_address).or_else(|| self.another(route)),
                         );
@@ -542,6 +570,8 @@ impl Inner {
                 let next = order.iter().skip_while(|node| **node != route.node).nth(1);
                 next.or(order.first()).copied()
             }
+            // The rotation remembers how far it has come. A member that is cut off names its last
+            // leader for ever, and would otherwise keep the client from the real one.
             None => route.state.rotation().next(&map.catalog, descriptor, route.node),
         }
     }
