@@ -131,19 +131,21 @@ impl Node {
         let generation = generation::load(folder.path())?;
         let reserve =
             DiskReserve::open(folder.path(), config.disk_reserve_bytes, config.wal_segment_bytes);
-        // After the reserve, which makes room on a full disk.
+        // The upgrade writes files, so it follows the reserve, which makes room on a full disk.
         let identity = folder.upgrade(identity)?;
         let opened = open(folder.path(), config, identity)?;
         // A new folder gets its format before any data.
         let identity = Identity { format: identity.format.max(ClusterFormat::OLDEST), ..identity };
         folder.raise_format(identity.format, identity.founding)?;
+        // Several clusters may have been founded with the same bootstrap list. Without the
+        // identity, nothing shows which of them these replicas belong to.
         if !is_verified && !opened.recovered.shards.is_empty() {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
         let has_replicas = || {
-            let held = atoll_node::records::descriptors(opened.engine.as_ref());
-            held.is_ok_and(|all| {
-                all.iter().any(|d| !d.dropped && d.role_of(config.node_id).is_some())
+            let descriptors = atoll_node::records::descriptors(opened.engine.as_ref());
+            descriptors.unwrap_or_default().iter().any(|descriptor| {
+                !descriptor.dropped && descriptor.role_of(config.node_id).is_some()
             })
         };
         folder.claim_region(config.node_id, config.region.as_ref(), has_replicas)?;
@@ -158,6 +160,8 @@ impl Node {
         }
         ctx.set_founding(identity.founding);
         ctx.links.foundings().send_modify(|known| known.join_revision = identity.join_revision);
+        // Peers remember this number, and so notice a node that runs on an older copy of its
+        // folder. Such a node has forgotten votes and entries.
         if let Some(generation) = generation {
             ctx.links.generations().set_own(generation);
         }
@@ -167,18 +171,20 @@ impl Node {
             Origin::Bootstrapped => initial_members(config),
             Origin::Joined => Vec::new(),
         };
-        if is_verified
-            && initial_members.iter().any(|initial_member| initial_member.id == config.node_id)
-        {
+        let is_initial_member = initial_members.iter().any(|member| member.id == config.node_id);
+        if is_verified && is_initial_member {
             ctx.catalog.expect_listed();
         }
         ctx.bootstrap_check_pending.send_replace(!is_verified);
-        let first = if is_verified { &initial_members[..] } else { &[] };
-        let lanes = open_lanes(config, &ctx, &opened.writer, opened.recovered, first)?;
+        // Until the bootstrap check has passed, the node has no replica of the catalog and can't
+        // vote. `begin` creates that replica afterwards.
+        let catalog_members = if is_verified { &initial_members[..] } else { &[] };
+        let lanes = open_lanes(config, &ctx, &opened.writer, opened.recovered, catalog_members)?;
         let health = monitor_health(config, &ctx);
         let log = threads::log::start(opened.writer, ctx.clone()).map_err(StartError::Thread)?;
         let maintenance = threads::maintenance::start(ctx.clone()).map_err(StartError::Thread)?;
-        // Before the lanes load the catalog: a link keeps the first address that it is given.
+        // A link keeps the first address that it is given, so the links open before the lanes load
+        // the catalog. With the catalog's old address, a node that has moved would stay cut off.
         for member in &config.bootstrap.members {
             ctx.links.connect(Peer { node: member.node, address: member.peer.clone() });
         }
@@ -234,7 +240,8 @@ impl Node {
         let _ = founding.await;
         format.abort();
         let _ = format.await;
-        // The write of a new format or generation can't be aborted, and keeps the folder locked.
+        // The write of a new format or generation can't be aborted, and keeps the folder locked. If
+        // it outlived the stop, a start in the same process would find the folder in use.
         while Arc::strong_count(&folder) > 1 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
@@ -263,13 +270,14 @@ fn monitor_health(config: &NodeConfig, ctx: &Arc<NodeContext>) -> tokio::task::J
     let shards = atoll_node::records::descriptors(ctx.engine.as_ref()).unwrap_or_default();
     let has_peers = config.bootstrap.members.len() > 1
         || config.is_joining()
-        || shards.iter().flat_map(|it| &it.members).any(|it| it.node != ctx.node);
+        || shards.iter().flat_map(|shard| &shard.members).any(|member| member.node != ctx.node);
     if !has_peers {
         ctx.health.resume_after_last_run();
     }
     let first = ctx.health.current().borrow().clone();
     ctx.lanes.broadcast(|| Input::Health(first.clone()));
-    // The first compaction must not cut what was kept for a node that is down.
+    // The lanes need the log's budget before their first compaction. That would otherwise cut the
+    // entries that were kept for a node that is down.
     ctx.check_disk_space();
     let budget = ctx.log_budget();
     ctx.lanes.broadcast(|| Input::LogBudget(budget));
@@ -286,13 +294,17 @@ fn serve_peers(
 ) -> tokio::task::JoinHandle<()> {
     let receiver = Receiver::new(ctx.links.clone()).with_node_token(ctx.node_token.clone());
     let receiver = receiver.with_routes(routes).telling(is_new(ctx));
-    // Without TLS, the port gives all rights to whoever reaches it.
-    let (stays_open, ctx) = (config.tls.is_some() || config.insecure_listen, Arc::downgrade(ctx));
-    // Also without users, because a token that is given out now stays valid once they are enabled.
+    // Without TLS, the port gives all rights to whoever reaches it. So it is restricted, unless the
+    // operator has chosen `insecure_listen`.
+    let stays_open = config.tls.is_some() || config.insecure_listen;
+    let ctx = Arc::downgrade(ctx);
+    // It admits only the accounts of this machine that can read the data folder anyway. That also
+    // holds without users, because a token that is given out now stays valid once they are enabled.
     let receiver = match stays_open {
         true => receiver,
         false => receiver.checking_callers(super::peer_account::is_trusted),
     };
+    // With users, a single node closes the port until `root` has admitted a second one.
     let needs_no_peers = |catalog: &atoll_cluster::Catalog| {
         atoll_cluster::plan::members::needs_admission(catalog)
             && catalog.nodes().count() + catalog.balance().admitted().count() == 1
@@ -325,7 +337,10 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
     }
     let format = ClusterFormat::FIRST;
     if config.is_joining() {
-        if !RecordsFile::new(folder.path()).read().is_ok_and(|kept| kept == Default::default()) {
+        // Replicas without an identity may belong to another cluster than the one to join.
+        let records = RecordsFile::new(folder.path()).read();
+        let has_no_replicas = records.is_ok_and(|records| records == Default::default());
+        if !has_no_replicas {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
         let (cluster, founding, join_revision) = cluster_to_join(config).await?;
@@ -334,8 +349,14 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
         return Ok(Identified { identity: folder.claim(new)?, is_verified: true });
     }
     let cluster = config.bootstrap.cluster_id(&config.cluster_name);
-    let (founding, origin) = (Founding::PENDING, Origin::Bootstrapped);
-    let new = Identity { node, cluster, founding, origin, join_revision: Revision::ZERO, format };
+    let new = Identity {
+        node,
+        cluster,
+        founding: Founding::PENDING,
+        origin: Origin::Bootstrapped,
+        join_revision: Revision::ZERO,
+        format,
+    };
     if config.bootstrap.members.len() > 1 {
         return Ok(Identified { identity: new, is_verified: false });
     }
@@ -384,10 +405,13 @@ async fn leave(ctx: &NodeContext, folder: &DataFolder) {
 }
 
 fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, StartError> {
-    let (engine_path, log_path) = (path.join("engine"), path.join("log"));
+    let engine_path = path.join("engine");
+    let log_path = path.join("log");
+    // A new volume has `lost+found`, which must not be taken for the files of a log.
     let has_files =
         |path: &Path| atoll_storage::disk::own_entries(path).is_ok_and(|files| !files.is_empty());
     let is_log_lost = !identity.is_new() && !has_files(&log_path);
+    // With its engine, the node still knows its replicas, and rebuilds them before they vote.
     if is_log_lost && !has_files(&engine_path) {
         return Err(StartError::LostLog { path: log_path.display().to_string() });
     }
@@ -409,6 +433,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     })?;
     if is_log_lost {
         tracing::error!("the files of the log are missing; all replicas are rebuilt");
+        // The loss is recorded before a new log exists. After a crash, that log would hide it.
         atoll_node::records::persist_lost_log(&engine).map_err(OpenError::from)?;
     }
     let segment_bytes = u32::try_from(config.wal_segment_bytes).unwrap_or(1 << 30) / 8 * 8;
@@ -568,7 +593,8 @@ fn lane_config(config: &NodeConfig, ctx: &NodeContext, lane: LaneId) -> LaneConf
     }
 }
 
-/// Limits that an operator has chosen are exact.
+/// How long history is kept beyond its limits, so that a mistake can be undone. Limits that an
+/// operator has chosen are exact, and get no such time.
 fn undo_window(config: &NodeConfig) -> std::time::Duration {
     let default = Maintenance::default();
     let is_default =
