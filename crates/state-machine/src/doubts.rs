@@ -23,7 +23,7 @@ pub const TIME_AHEAD_MAX_MS: u64 = 10_000;
 pub(crate) const LEADER_SKEW_MS: u64 = 4000;
 /// Beyond this number, the two nearest periods become one.
 const PERIODS_MAX: usize = 4;
-/// Stamps that went back count as right after this many times the distance that they went.
+/// After a setback of the stamps, a shard waits this many times its length for a step forward.
 const SETBACK_WATCH: u64 = 10;
 
 /// The times after `from` and before `until`.
@@ -36,7 +36,7 @@ pub(crate) struct Period {
 /// What a shard knows about wrong dates.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Doubts {
-    /// Ascending and apart.
+    /// The periods that can't be read, in ascending order and without overlaps.
     periods: [Option<Period>; PERIODS_MAX],
     /// The true time of the first stamp that may be ahead, if it is ahead.
     ahead_from: Option<Timestamp>,
@@ -44,25 +44,32 @@ pub(crate) struct Doubts {
     ahead_by_ms: u64,
     /// The leader has changed since the last stamp that may be ahead.
     has_new_leader: bool,
-    /// The leader has said that its stamps may be behind.
-    disputed: Option<Behind>,
-    /// The stamps have gone back.
-    setback: Option<Behind>,
-    /// The largest of the setbacks before that one which may still be undone.
-    earlier_setback: Option<Behind>,
+    /// Set when the leader has said that its stamps may be behind the true time.
+    disputed: Option<SuspectedLag>,
+    /// Set when the stamps have jumped back, which is called a setback.
+    setback: Option<SuspectedLag>,
+    /// The earlier setbacks that a step forward may still undo, joined into the largest.
+    earlier_setback: Option<SuspectedLag>,
 }
 
-/// The suspicion that the stamps are behind the true time.
+/// The suspicion that the stamps lag behind the true time.
+///
+/// Suppose that the clocks jump from 12:00 back to 11:00. If they were wrong before, all is well
+/// now. If they are wrong now, they will later step forward by about an hour. That confirms the
+/// suspicion, and the time from `from` to that step can't be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Behind {
-    /// The dates up to this time are not affected.
+struct SuspectedLag {
+    /// The last time whose changes are dated correctly in either case: just before 12:00.
     from: Timestamp,
+    /// The stamp of the last entry. A step forward shows as a gap between it and the next stamp.
     last_stamp: Timestamp,
-    by_ms: u64,
-    /// The part of `by_ms` that steps forward have not made up yet.
-    missing_ms: u64,
-    /// An undisputed stamp from this time on ends the suspicion.
-    until: Timestamp,
+    /// How far the stamps may lag: one hour.
+    lag_ms: u64,
+    /// The part of `lag_ms` that steps forward have not made up yet. The suspicion is confirmed
+    /// when at most a quarter is left.
+    remaining_ms: u64,
+    /// A stamp from this time on ends the suspicion, unless the leader disputes that stamp.
+    expires_at: Timestamp,
 }
 
 impl Doubts {
@@ -101,9 +108,9 @@ impl Doubts {
         }
         let last_stamp =
             self.setback.or(self.earlier_setback).map_or(shard_time, |it| it.last_stamp);
-        let disputed_from = Behind::follow(&mut self.disputed, stamp, dispute);
+        let disputed_from = SuspectedLag::follow(&mut self.disputed, stamp, dispute);
         let setbacks = [&mut self.setback, &mut self.earlier_setback].into_iter();
-        let setback_from = setbacks.filter_map(|it| Behind::follow(it, stamp, dispute)).min();
+        let setback_from = setbacks.filter_map(|it| SuspectedLag::follow(it, stamp, dispute)).min();
         let [disputed_from, setback_from] = [disputed_from, setback_from]
             .map(|from| from.filter(|_| !injected_bug!(OverwrittenDatesRead)));
         for from in disputed_from.into_iter().chain(setback_from) {
@@ -111,15 +118,15 @@ impl Doubts {
         }
         let from = Timestamp(shard_time.max(stamp).0.saturating_sub(1));
         if dispute.later_ms > 0 {
-            let by_ms = dispute.later_ms;
-            let new = Behind::new(from, stamp, by_ms, Timestamp(0));
+            let lag_ms = dispute.later_ms;
+            let new = SuspectedLag::new(from, stamp, lag_ms, Timestamp(0));
             let disputed = self.disputed.get_or_insert(new);
-            disputed.by_ms = disputed.by_ms.min(by_ms);
-            disputed.missing_ms = disputed.missing_ms.min(by_ms);
+            disputed.lag_ms = disputed.lag_ms.min(lag_ms);
+            disputed.remaining_ms = disputed.remaining_ms.min(lag_ms);
         }
-        let by_ms = last_stamp.0.saturating_sub(stamp.0);
-        if by_ms > TIME_AHEAD_MAX_MS {
-            self.watch_setback(from, stamp, by_ms);
+        let lag_ms = last_stamp.0.saturating_sub(stamp.0);
+        if lag_ms > TIME_AHEAD_MAX_MS {
+            self.watch_setback(from, stamp, lag_ms);
         }
         setback_from
     }
@@ -142,11 +149,11 @@ impl Doubts {
         self.has_new_leader = self.ahead_from.is_some();
     }
 
-    /// Suspects that `stamp` is so far behind, and that the dates after `from` are wrong therefore.
-    pub(crate) fn watch_setback(&mut self, from: Timestamp, stamp: Timestamp, by_ms: u64) {
-        let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
-        self.earlier_setback = Behind::join(self.earlier_setback, self.setback);
-        self.setback = Some(Behind::new(from, stamp, by_ms, until));
+    /// Suspects that `stamp` lags by `lag_ms`, and that the dates after `from` are therefore wrong.
+    pub(crate) fn watch_setback(&mut self, from: Timestamp, stamp: Timestamp, lag_ms: u64) {
+        let expires_at = Timestamp(stamp.0.saturating_add(lag_ms.saturating_mul(SETBACK_WATCH)));
+        self.earlier_setback = SuspectedLag::join(self.earlier_setback, self.setback);
+        self.setback = Some(SuspectedLag::new(from, stamp, lag_ms, expires_at));
     }
 
     /// Notes that a correction has given the changes after `from` an earlier date.
@@ -169,7 +176,7 @@ impl Doubts {
         let is_new_jump =
             dispute.earlier_ms > 0 && self.ahead_from.is_none() && self.has_suspicion();
         let suspicions = self.behind().into_iter().flatten();
-        let next = suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4)));
+        let next = suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.lag_ms / 4)));
         // A pause between two entries would hide that the stamps have gone back.
         let while_ahead =
             self.ahead_from.map(|_| Timestamp(shard_time.0.saturating_add(LEADER_SKEW_MS / 2)));
@@ -185,7 +192,7 @@ impl Doubts {
         self.ahead_from
     }
 
-    fn behind(&self) -> [Option<Behind>; 3] {
+    fn behind(&self) -> [Option<SuspectedLag>; 3] {
         [self.disputed, self.setback, self.earlier_setback]
     }
 
@@ -222,11 +229,12 @@ impl Doubts {
     pub(crate) fn absorb_suspicions(&mut self, right: &Self) {
         self.ahead_from = self.ahead_from.into_iter().chain(right.ahead_from).min();
         self.ahead_by_ms = self.ahead_by_ms.max(right.ahead_by_ms);
-        let earlier =
-            |own: Option<Behind>, other| own.into_iter().chain(other).min_by_key(|it| it.from);
+        let earlier = |own: Option<SuspectedLag>, other| {
+            own.into_iter().chain(other).min_by_key(|it| it.from)
+        };
         self.disputed = earlier(self.disputed, right.disputed);
         self.setback = earlier(self.setback, right.setback);
-        self.earlier_setback = Behind::join(self.earlier_setback, right.earlier_setback);
+        self.earlier_setback = SuspectedLag::join(self.earlier_setback, right.earlier_setback);
     }
 
     fn store(&mut self, mut all: Vec<Period>) {
@@ -264,7 +272,7 @@ impl Doubts {
         for behind in self.behind() {
             w.optional(behind, |w, it| {
                 w.varint(it.from.0).varint(it.last_stamp.0);
-                w.varint(it.by_ms).varint(it.missing_ms).varint(it.until.0)
+                w.varint(it.lag_ms).varint(it.remaining_ms).varint(it.expires_at.0)
             });
         }
     }
@@ -292,12 +300,12 @@ impl Doubts {
         }
         for behind in [&mut self.disputed, &mut self.setback, &mut self.earlier_setback] {
             *behind = r.optional("dates that may be behind", |r, what| {
-                Ok(Behind {
+                Ok(SuspectedLag {
                     from: Timestamp(r.varint(what)?),
                     last_stamp: Timestamp(r.varint(what)?),
-                    by_ms: r.varint(what)?,
-                    missing_ms: r.varint(what)?,
-                    until: Timestamp(r.varint(what)?),
+                    lag_ms: r.varint(what)?,
+                    remaining_ms: r.varint(what)?,
+                    expires_at: Timestamp(r.varint(what)?),
                 })
             })?;
         }
@@ -305,9 +313,9 @@ impl Doubts {
     }
 }
 
-impl Behind {
-    fn new(from: Timestamp, last_stamp: Timestamp, by_ms: u64, until: Timestamp) -> Self {
-        Self { from, last_stamp, by_ms, missing_ms: by_ms, until }
+impl SuspectedLag {
+    fn new(from: Timestamp, last_stamp: Timestamp, lag_ms: u64, expires_at: Timestamp) -> Self {
+        Self { from, last_stamp, lag_ms, remaining_ms: lag_ms, expires_at }
     }
 
     /// The larger of two suspicions, with the dates of both and for as long as either.
@@ -315,9 +323,9 @@ impl Behind {
         one.into_iter().chain(other).reduce(|one, other| Self {
             from: one.from.min(other.from),
             last_stamp: one.last_stamp.max(other.last_stamp),
-            by_ms: one.by_ms.max(other.by_ms),
-            missing_ms: one.missing_ms.max(other.missing_ms),
-            until: one.until.max(other.until),
+            lag_ms: one.lag_ms.max(other.lag_ms),
+            remaining_ms: one.remaining_ms.max(other.remaining_ms),
+            expires_at: one.expires_at.max(other.expires_at),
         })
     }
 
@@ -327,24 +335,24 @@ impl Behind {
         stamp: Timestamp,
         dispute: TimeDispute,
     ) -> Option<Timestamp> {
-        let behind = suspicion.take()?;
-        let gap_ms = stamp.0.saturating_sub(behind.last_stamp.0);
-        let missing_ms = behind.missing_ms.saturating_sub(behind.step_in(gap_ms, dispute));
-        let next = Self { last_stamp: stamp, missing_ms, ..behind };
-        if gap_ms >= behind.by_ms - behind.by_ms / 4 {
+        let lag = suspicion.take()?;
+        let gap_ms = stamp.0.saturating_sub(lag.last_stamp.0);
+        let remaining_ms = lag.remaining_ms.saturating_sub(lag.step_in(gap_ms, dispute));
+        let next = Self { last_stamp: stamp, remaining_ms, ..lag };
+        if gap_ms >= lag.lag_ms - lag.lag_ms / 4 {
             // The step may have been an outage, after which the stamps are still behind.
-            let by_ms = behind.by_ms.saturating_sub(gap_ms).max(missing_ms);
-            if by_ms > TIME_AHEAD_MAX_MS {
-                *suspicion = Some(Self { by_ms, ..next });
+            let lag_ms = lag.lag_ms.saturating_sub(gap_ms).max(remaining_ms);
+            if lag_ms > TIME_AHEAD_MAX_MS {
+                *suspicion = Some(Self { lag_ms, ..next });
             }
-            return Some(behind.from);
+            return Some(lag.from);
         }
         // Smaller steps may all have been outages too, so they don't end the suspicion.
-        if stamp < behind.until || dispute.later_ms > 0 {
+        if stamp < lag.expires_at || dispute.later_ms > 0 {
             *suspicion = Some(next);
         }
-        let has_stepped = missing_ms < behind.missing_ms;
-        (has_stepped && missing_ms <= behind.by_ms / 4).then_some(behind.from)
+        let has_stepped = remaining_ms < lag.remaining_ms;
+        (has_stepped && remaining_ms <= lag.lag_ms / 4).then_some(lag.from)
     }
 
     /// How much of the gap between two stamps may be a step of the clocks.
@@ -352,7 +360,7 @@ impl Behind {
         // Entries are frequent in a transition, so a short gap holds no further jump.
         let jump_ms = if gap_ms > LEADER_SKEW_MS { gap_ms.min(dispute.earlier_ms) } else { 0 };
         // A node that was down has seen no jump. Its entry is then later than `next_entry` asks.
-        let is_overdue = gap_ms - jump_ms >= self.by_ms / 3;
+        let is_overdue = gap_ms - jump_ms >= self.lag_ms / 3;
         if is_overdue { gap_ms } else { jump_ms }
     }
 }

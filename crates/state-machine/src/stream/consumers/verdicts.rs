@@ -13,27 +13,34 @@ use crate::stream::table::{StreamTable, text};
 const PAUSE_MAX_MS: u64 = 100 * DELAY_MS_MAX;
 
 impl StreamTable {
-    /// Applies a command that does the same as this step.
+    /// Applies a nak, failure, rejection or postponement that came as a command of its own. The
+    /// caller passes it as `verdict`, the form that it has as a step of a transaction, so that both
+    /// forms follow the same rules.
     pub(crate) fn give_back(
         &mut self,
-        one: &StreamStep,
+        verdict: &StreamStep,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        self.check_verdict(one, step)?;
-        self.apply_verdict(one, step)
+        self.check_verdict(verdict, step)?;
+        self.apply_verdict(verdict, step)
     }
 
-    /// Checks a step that ends a delivery.
-    pub(crate) fn check_verdict(&self, one: &StreamStep, step: &Step<'_, '_>) -> Result<(), Stop> {
-        one.delivery().map_or(Ok(()), |delivery| self.check_held(delivery))?;
-        match one {
+    /// Checks `verdict`, which ends a delivery, without changing anything.
+    pub(crate) fn check_verdict(
+        &self,
+        verdict: &StreamStep,
+        step: &Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        verdict.delivery().map_or(Ok(()), |delivery| self.check_held(delivery))?;
+        match verdict {
             StreamStep::Postpone { until, .. } => Ok(check_delay(
                 "postponement has a delay",
                 until.millis_from(step.clock),
                 DELAY_MS_MAX,
             )?),
             StreamStep::Reject { delivery, .. } if is_dead_letters(&delivery.stream) => {
-                let (offset, stream) = (delivery.offset, text(&delivery.stream));
+                let offset = delivery.offset;
+                let stream = text(&delivery.stream);
                 let text = format!("message {offset} of {stream} is a dead letter already");
                 refuse(Code::InvalidArgument, text)
             }
@@ -41,13 +48,14 @@ impl StreamTable {
         }
     }
 
-    /// Applies a step that was checked, perhaps at another time or by earlier rules.
+    /// Applies `verdict` without checking it again. Its check may have been at an earlier time, or
+    /// under the rules of an earlier format.
     pub(crate) fn apply_verdict(
         &mut self,
-        one: &StreamStep,
+        verdict: &StreamStep,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        match one {
+        match verdict {
             StreamStep::Ack(delivery) => self.ack(delivery, step),
             StreamStep::Nak { delivery, pause_ms } => self.nak(delivery, *pause_ms, "", step),
             StreamStep::Fail { delivery, pause_ms, reason } => {
