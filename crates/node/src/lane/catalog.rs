@@ -10,24 +10,26 @@
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
 //! outvote those that have the data. The exception is an initial member that missed the first
 //! descriptor or the split (SHARD-6): it votes if `Lane::has_complete_log`. A replica that lost
-//! its state but not its log votes too: elections compare only logs.
+//! its state but not its log votes too: elections compare only logs. The module `start_case` has
+//! all cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_api::{CHILD_START, Event, EventKind, KeyValue, Record};
+use atoll_api::{Event, EventKind, KeyValue, Record};
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
-use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
+use atoll_raft::{Config, Input, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
 use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::{
     Engine, LogReaderHandle, LogRecord, RecoveredShard, ShardLog, StartReason, StoredLogLoss,
 };
 
-use super::bootstrap::{Configurations, LogStart, is_initial_member, is_witness_of_child};
+use super::bootstrap::{Configurations, is_initial_member, is_witness_of_child};
 use super::merge::MERGED;
+use super::start_case::{EngineState, Facts, HardStateRecord, Stored};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
@@ -76,11 +78,12 @@ impl Lane {
     /// # Errors
     /// [`OpenError`]. A damaged replica is rebuilt and does not fail the lane.
     pub fn open(config: LaneConfig, now: Time, start: LaneStart) -> Result<Self, OpenError> {
-        let (lane, lanes) = (u64::from(config.lane.0), u64::from(config.lanes));
-        let mine = |d: &Descriptor| d.shard.0 % lanes == lane;
-        let mut known: BTreeMap<ShardId, Descriptor> =
-            start.founding.into_iter().filter(mine).map(|d| (d.shard, d)).collect();
-        for descriptor in records::descriptors(start.engine.as_ref())?.into_iter().filter(mine) {
+        let lane = u64::from(config.lane.0);
+        let lanes = u64::from(config.lanes);
+        let is_own = |descriptor: &Descriptor| descriptor.shard.0 % lanes == lane;
+        let founding = start.founding.into_iter().filter(is_own);
+        let mut known: BTreeMap<ShardId, Descriptor> = founding.map(|it| (it.shard, it)).collect();
+        for descriptor in records::descriptors(start.engine.as_ref())?.into_iter().filter(is_own) {
             known.insert(descriptor.shard, descriptor);
         }
         if start.lost.is_some() {
@@ -93,7 +96,8 @@ impl Lane {
         for descriptor in known.into_values() {
             this.create(descriptor)?;
         }
-        // A shard without records in the engine never voted here, except a child (SHARD-6).
+        // Replicas that are created from now on had no records in the engine, so they never voted
+        // here and lost nothing with the log section. A child is the exception (SHARD-6).
         this.lost = None;
         this.resume_deletions()?;
         this.emit_catalog();
@@ -179,12 +183,14 @@ impl Lane {
         }
         let node = self.turn.config.node;
         // A removed replica is opened too, and shows in the status until it is retired.
-        let is_here = self.undescribed.contains_key(&shard);
+        let has_log = self.undescribed.contains_key(&shard);
         let is_member = descriptor.members.iter().any(|m| m.node == node);
+        // An initial member that has missed the first descriptor votes too, or a new shard could
+        // stay without a majority. Like the others, it waits for a persist first (`bootstrap`).
         let missed_bootstrap = is_initial_member(&descriptor, node)
             && descriptor.parent.is_none()
             && descriptor.protocol != Protocol::Leaderless;
-        let made = match (is_here, is_member) {
+        let made = match (has_log, is_member) {
             (false, false) => return self.stop_waiting(&descriptor),
             (false, true) if descriptor.epoch == INITIAL_EPOCH => self.bootstrap(descriptor),
             (false, true) if is_witness_of_child(&descriptor, node) => self.bootstrap(descriptor),
@@ -199,6 +205,7 @@ impl Lane {
     }
 
     fn bootstrap(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
+        // A retired replica must not return as an initial voter with an empty log.
         match records::replica_tombstone(self.turn.engine.as_ref(), descriptor.shard)? {
             Some(_) => atoll_base::cov_mark!("a tombstone blocked a bootstrap descriptor"),
             None => self.begin_bootstrap(descriptor),
@@ -222,44 +229,48 @@ impl Lane {
         (recovered, may_be_lost)
     }
 
-    /// Creates the replica for `descriptor` from its state in the log and the engine.
+    /// Creates the replica for `descriptor` from its state in the log and the engine. The module
+    /// `start_case` decides whether it serves and votes.
     pub(crate) fn create(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
         let shard = descriptor.shard;
         let engine = self.turn.engine.clone();
-        let left = records::replica_tombstone(engine.as_ref(), shard)?;
-        if self.apply_tombstone(&descriptor, left)? {
+        let tombstone = records::replica_tombstone(engine.as_ref(), shard)?;
+        if self.apply_tombstone(&descriptor, tombstone)? {
             return Ok(());
         }
         if descriptor.protocol == Protocol::Leaderless {
             self.open_leaderless(descriptor);
             return Ok(());
         }
+
+        // Read what the log and the engine hold.
         let (mut recovered, may_be_lost) = self.log_of(shard);
-        let has_complete_log = self.has_complete_log(&descriptor, &recovered)?;
+        let has_complete_log = self.has_complete_log(&descriptor, &recovered)?
+            && !(descriptor.parent.is_some() && injected_bug!(MissedSplitCostsVote));
         let damage = recovered.damaged.take();
         if let Some(state) = recovered.hard_state.as_mut().filter(|_| damage.is_some()) {
-            // The lost records may have replaced some of the entries that are left.
+            // The lost records may have replaced some of the entries that are left, so the stored
+            // commit index may count entries that were never committed.
             state.commit = LogIndex::ZERO;
         }
         let recorded = records::held(engine.as_ref(), shard)?;
-        let range = recorded.unwrap_or_else(|| Held::described(&descriptor));
-        let held = self.held(&descriptor, &range)?;
-        let forgot = recovered.forgot;
-        // An interrupted snapshot installation leaves the log and the hard state intact.
-        let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
-        let only_state_lost = unfinished && damage.is_none();
-        let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
-        let missed_start = has_complete_log
-            && (is_empty || unfinished)
-            && !(descriptor.parent.is_some() && injected_bug!(MissedSplitCostsVote));
-        let before_log = recovered.log.first_index().prev();
-        let is_behind = held.as_ref().is_ok_and(|it| it.applied().0 < before_log);
-        let kept_votes = (is_empty || unfinished || is_behind)
-            && (damage.is_none() && left.is_none())
-            && recovered.hard_state.is_some_and(|it| it.log_loss == StoredLogLoss::None);
-        let staged = if only_state_lost { self.unfinished_snapshot(shard)? } else { None };
+        let held = recorded.unwrap_or_else(|| Held::described(&descriptor));
+        let state = self.load_state(&descriptor, &held)?;
+        let stored = Stored {
+            engine: engine_state(&state),
+            is_engine_behind_log: state.as_ref().is_ok_and(|it| it.ends_before(&recovered.log)),
+            is_log_damaged: damage.is_some(),
+            has_complete_log,
+            hard_state: hard_state_record(&recovered),
+            has_tombstone: tombstone.is_some(),
+        };
+        let is_vote_damaged = may_be_lost || recovered.forgot == StoredLogLoss::Votes;
+        let staged =
+            if stored.can_resume_snapshot() { self.unfinished_snapshot(shard)? } else { None };
+
+        // Make the log continue the engine, and log what the next start has to know.
         let (mut condition, applied, log_state) =
-            self.recover_state(held, damage, left, &mut recovered)?;
+            self.recover_state(state, damage, tombstone, &mut recovered)?;
         if matches!(condition, ReplicaState::Serving(_)) && !may_be_lost {
             super::stopped_log::clear_false_loss(&mut recovered, applied);
         }
@@ -267,64 +278,45 @@ impl Lane {
             atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
-        if missed_start && self.bootstrap_replicas.removed.contains(&shard) {
-            // After a restart only this record shows that the replica has lost no vote.
+        if stored.missed_start() && self.bootstrap_replicas.removed.contains(&shard) {
+            // The descriptor no longer names this initial member, but its group still needs its
+            // vote. After a restart only this record shows that the replica has lost no vote.
             let state = *recovered.hard_state.get_or_insert_default();
             self.turn.sink.batch.records.push(LogRecord::HardState { shard, state });
         }
-        let start_of_log = recovered.log.first_index().prev();
-        let start = match start_of_log {
-            CHILD_START if missed_start => LogStart::Split,
-            _ if is_behind => LogStart::AfterEngine,
-            LogIndex(1..) if unfinished => LogStart::Installing,
-            _ => LogStart::Covered,
-        };
+
+        let before_log = recovered.log.first_index().prev();
         let Configurations { initial, before_log: membership, is_recorded } =
-            self.configurations(&descriptor, start)?;
+            self.configurations(&descriptor, stored.log_start(before_log))?;
         let start = GroupStart { shard, epoch: descriptor.epoch, recovered, membership, applied };
         let Some(group) = self.start_group(&descriptor, start)? else {
+            // The log has turned out to be damaged, which changes the facts.
             return self.create(descriptor);
         };
-        // A log can't be replayed without the initial range, which only the first descriptor has.
-        let lacks_start = is_empty
-            && start_of_log == LogIndex::ZERO
-            && !is_recorded
-            && initial.members.is_empty();
-        let is_uninitialized =
-            lacks_start && left.is_none() || group.core().membership().members.is_empty();
-        // Power failed after the deletion of its state, and before that of its log.
-        let is_deleted =
-            lacks_start && !is_uninitialized && matches!(condition, ReplicaState::Serving(_));
-        if is_deleted {
-            let reason = "its data was deleted after its removal".to_owned();
-            condition = ReplicaState::Rebuilding { reason };
-        }
-        // A replica with state from before its log keeps that reason: it is not new.
-        if is_uninitialized && (is_empty || !is_behind) {
+        let facts = Facts {
+            stored,
+            before_log,
+            is_engine_ahead_of_log: log_state == LogState::Lost,
+            is_state_usable: !matches!(condition, ReplicaState::Rebuilding { .. }),
+            is_vote_damaged,
+            has_base_configuration: is_recorded || !initial.members.is_empty(),
+            knows_members: !group.core().membership().members.is_empty(),
+        };
+
+        if facts.is_new() {
             atoll_base::cov_mark!("a new replica waits for its first snapshot");
-            let reason = "it is new and waits for a snapshot from the leader".to_owned();
-            condition = ReplicaState::Rebuilding { reason };
         }
-        self.record(&descriptor, &initial, left);
-        let forgot = match forgot {
-            StoredLogLoss::Votes => LogLoss::Votes,
-            _ if is_uninitialized || log_state == LogState::Lost || may_be_lost => LogLoss::Votes,
-            StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
-        };
-        let votes =
-            missed_start || kept_votes || is_deleted || only_state_lost && !is_uninitialized;
-        let input = match condition {
-            ReplicaState::Rebuilding { .. } if votes => Input::StateLost,
-            ReplicaState::Rebuilding { .. } => Input::Damaged(forgot),
-            _ => Input::Tick,
-        };
+        if let Some(reason) = facts.rebuild_reason() {
+            condition = ReplicaState::Rebuilding { reason: reason.to_owned() };
+        }
+        self.record(&descriptor, &initial, tombstone);
         let limits = &self.turn.config.limits;
-        let mut replica = Replica::new((descriptor, range), group, condition, limits);
-        replica.is_uninitialized = is_uninitialized;
+        let mut replica = Replica::new(descriptor, held, group, condition, limits);
+        replica.is_uninitialized = facts.is_uninitialized();
         if !is_recorded {
-            replica.mark_unrecorded(start_of_log);
+            replica.mark_unrecorded(before_log);
         }
-        self.start_replica(replica, input, staged);
+        self.start_replica(replica, facts.case().first_input(), staged);
         Ok(())
     }
 
@@ -335,10 +327,10 @@ impl Lane {
         descriptor: &Descriptor,
         start: GroupStart,
     ) -> Result<Option<RaftGroup>, OpenError> {
-        let (shard, &RecoveredShard { hard_state, forgot, ref log, .. }) =
-            (start.shard, &start.recovered);
-        let (before, has_entries) =
-            (log.first_index().prev(), log.last_index() >= log.first_index());
+        let shard = start.shard;
+        let RecoveredShard { hard_state, forgot, ref log, .. } = start.recovered;
+        let before = log.first_index().prev();
+        let has_entries = log.last_index() >= log.first_index();
         let term = log.term(before).unwrap_or_default();
         let config = raft_config(&self.turn.config, descriptor, self.turn.now);
         match RaftGroup::new(config, self.turn.now, start) {
@@ -362,8 +354,11 @@ impl Lane {
         input: Input,
         staged: Option<StagedSnapshot>,
     ) {
-        let (shard, engine) = (replica.shard(), self.turn.engine.clone());
+        let shard = replica.shard();
+        let engine = self.turn.engine.clone();
         if self.opened_with_loss {
+            // A split among these entries may create a child again whose votes were in the lost
+            // section of the log.
             replica.reshaping.suspect_through = replica.group.last_index();
         }
         self.replicas.insert(shard, replica);
@@ -380,24 +375,27 @@ impl Lane {
         });
     }
 
-    /// Returns whether the replica tombstone `left` forbids the replica, and deletes its leftovers.
+    /// Returns whether the replica tombstone forbids the replica, and then deletes its leftovers.
     fn apply_tombstone(
         &mut self,
         descriptor: &Descriptor,
-        left: Option<Epoch>,
+        tombstone: Option<Epoch>,
     ) -> Result<bool, OpenError> {
-        let (shard, engine) = (descriptor.shard, self.turn.engine.clone());
-        if left == Some(MERGED) {
+        let shard = descriptor.shard;
+        let engine = self.turn.engine.clone();
+        if tombstone == Some(MERGED) {
             return Ok(true);
         }
-        let is_here = self.undescribed.contains_key(&shard);
-        let is_split_off = StateMachine::is_stored(shard, engine.as_ref());
-        let is_split_off = !is_here && is_split_off.map_err(RecordsError::from)?;
-        if left.is_some_and(|epoch| descriptor.epoch <= epoch) && !is_here {
+        let has_log = self.undescribed.contains_key(&shard);
+        let has_state = StateMachine::is_stored(shard, engine.as_ref());
+        let has_only_state = !has_log && has_state.map_err(RecordsError::from)?;
+        // The tombstone is durable before the log drops the shard. While the log is still there,
+        // the replica is opened again, and a repeated retire request deletes it.
+        if tombstone.is_some_and(|epoch| descriptor.epoch <= epoch) && !has_log {
             atoll_base::cov_mark!("a tombstone blocked an old descriptor");
             let stored = records::descriptor(engine.as_ref(), shard)?;
             let stored = stored.filter(|stored| stored.protocol != Protocol::Leaderless);
-            if is_split_off || stored.is_some() {
+            if has_only_state || stored.is_some() {
                 let described = || Held::described(stored.as_ref().unwrap_or(descriptor));
                 let held = records::held(engine.as_ref(), shard)?.unwrap_or_else(described);
                 self.clear_leftover(descriptor.clone(), &held);
@@ -426,25 +424,29 @@ impl Lane {
         let snapshot = records::installed(self.turn.engine.as_ref(), shard)?;
         // Without hard state the replica never voted or acknowledged, unless its log was dropped
         // when it was removed.
-        let is_begun = recovered.hard_state.is_some() || replica_tombstone.is_none();
-        let is_known = is_begun && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
-        let snapshot = snapshot.filter(|_| is_known);
-        let found = classify(held, damage, snapshot, log);
-        if found.2 == LogState::NotReset {
+        let is_log_accounted_for = recovered.hard_state.is_some() || replica_tombstone.is_none();
+        // The last snapshot explains an engine that is ahead of its log only if that log is intact.
+        let is_log_intact =
+            is_log_accounted_for && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
+        let snapshot = snapshot.filter(|_| is_log_intact);
+        let (condition, applied, log_state) = classify(held, damage, snapshot, log);
+        if log_state == LogState::NotReset {
             let state = recovered.hard_state.get_or_insert_default();
             atoll_base::cov_mark!("power was lost between a snapshot and the start of its log");
-            let (first, prev_term) = (log.first_index(), log.last_term());
+            let first = log.first_index();
+            let prev_term = log.last_term();
             let reason = StartReason::Snapshot;
             let start = LogRecord::LogStart { shard, first, prev_term, reason };
             if state.term < prev_term {
                 // The snapshot's term was not durable either, so no vote was given in it.
-                (state.term, state.vote) = (prev_term, None);
+                state.term = prev_term;
+                state.vote = None;
                 let state = *state;
                 self.turn.sink.batch.records.push(LogRecord::HardState { shard, state });
             }
             self.turn.sink.batch.records.push(start);
         }
-        Ok(found)
+        Ok((condition, applied, log_state))
     }
 
     /// Writes a replica's records, and deletes its tombstone if the descriptor is newer.
@@ -465,16 +467,18 @@ impl Lane {
     }
 
     /// Loads the replica's state from the engine.
-    fn held(
+    fn load_state(
         &mut self,
         descriptor: &Descriptor,
         held: &Held,
     ) -> Result<Result<State, MachineError>, RecordsError> {
-        let (shard, engine) = (descriptor.shard, self.turn.engine.as_ref());
+        let shard = descriptor.shard;
+        let engine = self.turn.engine.as_ref();
         if let Some((applied, term)) = records::witness(engine, shard)? {
             return Ok(Ok(State::Witness { applied, term }));
         }
-        let (range, limits) = (held.range.clone(), self.turn.config.limits.state_machine.clone());
+        let range = held.range.clone();
+        let limits = self.turn.config.limits.state_machine.clone();
         let opened = match self.opening.remove(&shard).and_then(|it| it.task.into_opened()) {
             Some(opened) => Ok(opened),
             None => StateMachine::open(shard, descriptor.keyspace, range, limits, engine),
@@ -498,6 +502,28 @@ impl State {
             Self::Machine(state_machine) => (state_machine.applied(), state_machine.applied_term()),
             Self::Witness { applied, term } => (*applied, *term),
         }
+    }
+
+    /// Whether `log` no longer has the entry that follows the last applied one.
+    fn ends_before(&self, log: &ShardLog) -> bool {
+        self.applied().0 < log.first_index().prev()
+    }
+}
+
+fn engine_state(state: &Result<State, MachineError>) -> EngineState {
+    match state {
+        Ok(State::Machine(machine)) if machine.applied() == LogIndex::ZERO => EngineState::Empty,
+        Ok(State::Machine(_) | State::Witness { .. }) => EngineState::Present,
+        Err(MachineError::SnapshotUnfinished { .. }) => EngineState::PartialSnapshot,
+        Err(_) => EngineState::Unreadable,
+    }
+}
+
+fn hard_state_record(recovered: &RecoveredShard) -> HardStateRecord {
+    match recovered.hard_state.map(|state| state.log_loss) {
+        None => HardStateRecord::Missing,
+        Some(StoredLogLoss::None) => HardStateRecord::Clean,
+        Some(StoredLogLoss::Entries | StoredLogLoss::Votes) => HardStateRecord::Loss,
     }
 }
 
@@ -563,9 +589,9 @@ fn classify(
 
 /// The damage mark that becomes the first record of a replica whose log may be lost.
 fn marked_damaged(shard: ShardId, log: &ShardLog) -> LogRecord {
-    let (first, reason) = (log.first_index(), StartReason::Damaged);
+    let first = log.first_index();
     let prev_term = log.term(first.prev()).unwrap_or_default();
-    LogRecord::LogStart { shard, first, prev_term, reason }
+    LogRecord::LogStart { shard, first, prev_term, reason: StartReason::Damaged }
 }
 
 fn put_event(kv: KeyValue) -> Event {
