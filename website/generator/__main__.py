@@ -34,7 +34,7 @@ def main() -> None:
     args = parser.parse_args()
     folder, tools = args.folder.resolve(), args.tools.resolve()
     book, site = folder / "book", folder / "site"
-    manual, scenes = pages.read(), timelines.run(args.scenes)
+    manual, scenes = pages.read(), timelines.run(args.scenes, folder / "scenes")
     write_book(book, args.binary, manual, scenes)
     subprocess.run([tools / "conda/bin/mdbook", "build", book, "--dest-dir", site], check=True)
     stop_marking_stop_words(site)

@@ -6,8 +6,8 @@ The example `scenes` of the simulator writes each scene as JSON. The HTML has al
 
 import json
 import re
+import shutil
 import subprocess
-import tempfile
 import textwrap
 from html import escape
 from pathlib import Path
@@ -18,6 +18,15 @@ from . import ROOT, source
 MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
 ROW_PIXELS = 34
 BAND_PIXELS = 12
+# The roles of each colour in timeline.css.
+COLOURS = {
+    "leads": ["leader", "primary", "coordinator", "holder"],
+    "follows": ["follower", "backup", "replica", "worker"],
+    "joins": ["candidate", "learner"],
+    "unreachable": ["cut off", "paused"],
+    "client": ["client"],
+    "stopped": ["stopped"],
+}
 LEGEND = (
     '<p class="legend">A box is a log entry with its term and command: t2 means term 2. Each leader begins with an '
     "entry that has no command. A box is filled if its node knows that the entry is committed.</p>"
@@ -65,11 +74,15 @@ Scene = TypedDict(
 )
 
 
-def run(program: Path) -> dict[str, Scene]:
-    """Runs the scenes, and returns them by their names. The program fails if a caption is not true."""
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([program, folder], check=True)
-        return {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in Path(folder).glob("*.json")}
+def run(program: Path, folder: Path) -> dict[str, Scene]:
+    """Runs the scenes, and returns them by their names. The program fails if a caption is not true.
+
+    The runs replace the contents of the folder. The tests compare the charts with them.
+    """
+    if folder.exists():
+        shutil.rmtree(folder)
+    subprocess.run([program, folder], check=True)
+    return {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in folder.glob("*.json")}
 
 
 def insert(text: str, page: str, scenes: dict[str, Scene]) -> str:
@@ -114,8 +127,7 @@ def chart(steps: list[Step], participants: list[str], name: str) -> str:
         across = f'x="{at * width:.2f}%" width="{width:.2f}%"'
         shapes = [f'<rect class="column" {across} height="100%"/>']
         for middle, state in zip(middles.values(), step["states"], strict=True):
-            top = middle - BAND_PIXELS // 2
-            shapes.append(f'<rect class="band {role_class(state)}" {across} y="{top}" height="{BAND_PIXELS}"/>')
+            shapes.append(band(state, across, middle))
         gap = width / (len(step["messages"]) + 1)
         for place, message in enumerate(step["messages"]):
             left = at * width + gap * (place + 0.6)
@@ -128,6 +140,14 @@ def chart(steps: list[Step], participants: list[str], name: str) -> str:
         '<path class="cross" d="M1 1L7 7M7 1L1 7"/></marker>'
     )
     return f'<svg aria-hidden="true" height="{ROW_PIXELS * len(participants)}">{heads}{"".join(columns)}</svg>'
+
+
+def band(state: State, across: str, middle: int) -> str:
+    """A participant without a role, such as a node that has no copy, gets only a thin line."""
+    if not state["role"]:
+        return f'<rect class="band" {across} y="{middle}" height="1"/>'
+    top = middle - BAND_PIXELS // 2
+    return f'<rect class="band {colour(state["role"])}" {across} y="{top}" height="{BAND_PIXELS}"/>'
 
 
 def arrow(message: Message, left: float, right: float, middles: dict[str, int], name: str) -> str:
@@ -157,8 +177,9 @@ def step_html(step: Step, number: int, count: int, participants: list[str]) -> s
 
 def state_html(name: str, state: State) -> str:
     log = " ".join(entry_html(entry) for entry in state["log"])
-    role = f'<span class="role {role_class(state)}">{escape(state["role"])}</span>'
-    return f"<b>{escape(name)}</b>{role}<span>{log} {escape(state['text'])}</span>"
+    role = state["role"]
+    label = f'<span class="role {colour(role)}">{escape(role)}</span>' if role else "<span></span>"
+    return f"<b>{escape(name)}</b>{label}<span>{log} {escape(state['text'])}</span>"
 
 
 def entry_html(entry: Entry) -> str:
@@ -166,8 +187,12 @@ def entry_html(entry: Entry) -> str:
     return f'<span class="{classes}">t{entry["term"]} {escape(entry["text"])}</span>'
 
 
-def role_class(state: State) -> str:
-    return escape(state["role"].replace(" ", "-"))
+def colour(role: str) -> str:
+    """There is no default, because it would draw a new role as one of the others."""
+    for name, roles in COLOURS.items():
+        if role in roles:
+            return name
+    raise ValueError(f"the role `{role}` has no colour in the timelines")
 
 
 def excerpt(code: Code, page: str) -> str:

@@ -1,9 +1,13 @@
 """Tries the timelines of the tours in Chromium."""
 
+import json
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from chromium import Browser
+from generator import timelines
 
 # The scenes of each tour.
 TIMELINES = {
@@ -17,28 +21,111 @@ TIMELINES = {
     "partitioning": ["shard-move"],
     "mapreduce": ["lost-map-task"],
 }
+TOURS = {scene: tour for tour, scenes in TIMELINES.items() for scene in scenes}
+GREEN, BLUE, AMBER = "rgba(47, 179, 87, 0.6)", "rgba(116, 169, 224, 0.4)", "rgba(242, 176, 30, 0.6)"
+RED, VIOLET, GREY = "rgba(224, 49, 49, 0.4)", "rgba(164, 123, 224, 0.4)", "rgba(136, 136, 136, 0.267)"
+# What a reader must see for each role. This repeats the generator and its styles on purpose.
+BANDS = {
+    **dict.fromkeys(["leader", "primary", "coordinator", "holder"], GREEN),
+    **dict.fromkeys(["follower", "backup", "replica", "worker"], BLUE),
+    **dict.fromkeys(["candidate", "learner"], AMBER),
+    **dict.fromkeys(["cut off", "paused"], RED),
+    "client": VIOLET,
+    "stopped": GREY,
+}
+# Reads the current step as a reader does: a shape belongs to the button above it and to the name beside it.
+READ_STEP = """(run => {
+    const all = (selector) => [...run.querySelectorAll(selector)].filter(it => it.checkVisibility());
+    const box = (it) => it.getBoundingClientRect();
+    const button = box(all('.step-buttons .current')[0]);
+    const isInStep = (it) => Math.abs(box(it).x + box(it).width / 2 - button.x - button.width / 2) < button.width / 2;
+    const nameAt = (y) => all('.names span').find(it => Math.abs(box(it).y + box(it).height / 2 - y) < 9)?.textContent;
+    const top = box(all('svg')[0]).y;
+    return {
+        bands: all('.band').filter(it => isInStep(it) && box(it).height > 2)
+            .map(it => [nameAt(box(it).y + box(it).height / 2), getComputedStyle(it).fill]),
+        labels: all('.role').map(it =>
+            [it.previousSibling.textContent, it.textContent, getComputedStyle(it).backgroundColor]),
+        arrows: all('g line').filter(isInStep).map(it => {
+            const [start, end] = [it.y1.baseVal.value, it.y2.baseVal.value];
+            const isLost = getComputedStyle(it).strokeDasharray !== 'none';
+            // A lost message ends half a row before its receiver.
+            const rest = isLost ? Math.sign(end - start) * 17 : 0;
+            return [nameAt(top + start), nameAt(top + end + rest), isLost];
+        }),
+        logs: all('.states > b').map(it => [...it.nextSibling.nextSibling.querySelectorAll('.entry')].map(entry =>
+            [entry.textContent.trim(), getComputedStyle(entry).backgroundColor !== 'rgba(0, 0, 0, 0)'])),
+    };
+})"""
 
 
-@pytest.mark.parametrize(("tour", "scene"), [(tour, scene) for tour in TIMELINES for scene in TIMELINES[tour]])
-def test_timeline_steps_through_both_runs(browser: Browser, site: Path, tour: str, scene: str) -> None:
-    browser.open(site / f"docs/concepts/{tour}.html")
-    timeline, run = f"#timeline-{scene}", f"#timeline-{scene} .run:not([hidden])"
+class Timeline:
+    """A timeline that is open in the browser, and the runs from which it was drawn."""
 
-    def shown(selector: str) -> list[str]:
-        parts = f"[...document.querySelectorAll('{timeline} {selector}')]"
-        return browser.evaluate(f"{parts}.filter(it => it.checkVisibility()).map(it => it.textContent)")
+    def __init__(self, browser: Browser, site: Path, scene: str) -> None:
+        self.browser = browser
+        self.scene = json.loads((site.parent / f"scenes/{scene}.json").read_text(encoding="utf-8"))
+        self.figure = f"#timeline-{scene}"
+        self.run = f"{self.figure} .run:not([hidden])"
+        browser.open(site / f"docs/concepts/{TOURS[scene]}.html")
 
+    def shown(self, selector: str) -> list[str]:
+        parts = f"[...document.querySelectorAll('{self.figure} {selector}')]"
+        return self.browser.evaluate(f"{parts}.filter(it => it.checkVisibility()).map(it => it.textContent)")
+
+    def go_to(self, step: int) -> None:
+        self.browser.evaluate(f"document.querySelector('{self.run} .step-buttons :nth-child({step})').click()")
+
+    def switch(self) -> None:
+        self.browser.click(f"{self.figure} .switch")
+
+    def each_step(self) -> Iterator[Any]:
+        """Shows the steps of both runs in turn, and yields each as the simulator wrote it."""
+        for run in ["with", "without"]:
+            for number, step in enumerate(self.scene[run]["steps"], 1):
+                self.go_to(number)
+                yield step
+            self.switch()
+
+
+def test_every_scene_is_tested(site: Path) -> None:
+    assert {file.stem for file in site.parent.glob("scenes/*.json")} == set(TOURS)
+
+
+@pytest.mark.parametrize("scene", TOURS)
+def test_timeline_steps_through_both_runs(browser: Browser, site: Path, scene: str) -> None:
+    timeline = Timeline(browser, site, scene)
     for verdict in [".verdict.passed", ".verdict.failed"]:
-        assert len(shown(".verdict")) == len(shown(verdict)) == 1
-        count = len(shown(".step-buttons button"))
+        assert len(timeline.shown(".verdict")) == len(timeline.shown(verdict)) == 1
+        count = len(timeline.shown(".step-buttons button"))
         assert count >= 3
-        browser.click(f"{run} .step-buttons button")
+        browser.click(f"{timeline.run} .step-buttons button")
         for step in range(1, count + 1):
-            [caption] = shown(".caption")
+            [caption] = timeline.shown(".caption")
             assert caption.startswith(f"Step {step} of {count}.")
-            browser.click(f"{run} .next")
-        browser.click(f"{timeline} .switch")
+            browser.click(f"{timeline.run} .next")
+        timeline.switch()
 
-    [line] = shown(".listing .marked")
-    browser.click(f"{timeline} .origin a")
+    [line] = timeline.shown(".listing .marked")
+    browser.click(f"{timeline.figure} .origin a")
     assert browser.wait_for("document.querySelector('.source-page :target')?.textContent") == line
+
+
+@pytest.mark.parametrize("scene", TOURS)
+def test_picture_shows_the_roles_messages_and_logs_of_the_run(browser: Browser, site: Path, scene: str) -> None:
+    timeline = Timeline(browser, site, scene)
+    for step in timeline.each_step():
+        states = zip(timeline.scene["participants"], step["states"], strict=True)
+        roles = [(name, state["role"]) for name, state in states if state["role"]]
+        logs = [state["log"] for state in step["states"]]
+        assert browser.evaluate(f"{READ_STEP}(document.querySelector('{timeline.run}'))") == {
+            "bands": [[name, BANDS[role]] for name, role in roles],
+            "labels": [[name, role, BANDS[role]] for name, role in roles],
+            "arrows": [[it["from"], it["to"], it["lost"]] for it in step["messages"]],
+            "logs": [[[f"t{it['term']} {it['text']}".strip(), it["committed"]] for it in log] for log in logs],
+        }, step["caption"]
+
+
+def test_role_without_a_colour_stops_the_build() -> None:
+    with pytest.raises(ValueError, match="`witness` has no colour"):
+        timelines.colour("witness")
