@@ -41,12 +41,18 @@ function startTimeline(timeline) {
   }
   removal.addEventListener("change", () => show(current));
   timeline.addEventListener("keydown", (event) => {
-    if (event instanceof KeyboardEvent && ["ArrowLeft", "ArrowRight"].includes(event.key)) {
+    // With these keys, an arrow moves through the browser's history.
+    if (!(event instanceof KeyboardEvent) || event.altKey || event.ctrlKey || event.metaKey) {
+      return;
+    }
+    if (["ArrowLeft", "ArrowRight"].includes(event.key)) {
       // Otherwise mdBook would turn the page.
       event.stopPropagation();
       show(event.key === "ArrowLeft" ? current - 1 : current + 1);
     }
   });
+  // A click anywhere in the figure then gives it the focus, and with that the arrow keys.
+  timeline.setAttribute("tabindex", "-1");
   within(timeline, ".switch, .stepper").forEach((part) => part.removeAttribute("hidden"));
   show(0);
 }

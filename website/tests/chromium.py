@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 TIMEOUT_SECONDS = 120
+# WebDriver's codes of keys.
+CONTROL, LEFT, RIGHT = "\ue009", "\ue012", "\ue014"
 
 
 class Browser:
@@ -52,6 +54,11 @@ class Browser:
         # The menu bar may cover an element at the edge of the window.
         self.evaluate(f"document.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
         self.post(f"{self.element(selector)}/click")
+
+    def press(self, *keys: str) -> None:
+        """Presses the keys together, wherever the focus is."""
+        actions = [{"type": kind, "value": key} for kind in ["keyDown", "keyUp"] for key in keys]
+        self.post("/actions", actions=[{"type": "key", "id": "keyboard", "actions": actions}])
 
     def search(self, question: str) -> list[str]:
         """Types into the open search bar, and returns the addresses of the results."""

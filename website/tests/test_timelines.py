@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chromium import Browser
+from chromium import CONTROL, LEFT, RIGHT, Browser
 from generator import timelines
 
 # The scenes of each tour.
@@ -73,6 +73,10 @@ class Timeline:
         parts = f"[...document.querySelectorAll('{self.figure} {selector}')]"
         return self.browser.evaluate(f"{parts}.filter(it => it.checkVisibility()).map(it => it.textContent)")
 
+    def step(self) -> int:
+        [caption] = self.shown(".caption")
+        return int(caption.split()[1])
+
     def go_to(self, step: int) -> None:
         self.browser.evaluate(f"document.querySelector('{self.run} .step-buttons :nth-child({step})').click()")
 
@@ -129,3 +133,13 @@ def test_picture_shows_the_roles_messages_and_logs_of_the_run(browser: Browser, 
 def test_role_without_a_colour_stops_the_build() -> None:
     with pytest.raises(ValueError, match="`witness` has no colour"):
         timelines.colour("witness")
+
+
+@pytest.mark.parametrize("scene", TOURS)
+def test_arrow_keys_step_after_a_click_on_the_chart(browser: Browser, site: Path, scene: str) -> None:
+    timeline = Timeline(browser, site, scene)
+    browser.click(f"{timeline.run} svg g:nth-of-type(2)")
+    assert timeline.step() == 2
+    for keys, step in [([RIGHT], 3), ([LEFT], 2), ([CONTROL, RIGHT], 2), ([LEFT], 1), ([LEFT], 1)]:
+        browser.press(*keys)
+        assert timeline.step() == step
