@@ -92,6 +92,12 @@ class Timeline:
             self.switch()
 
 
+@pytest.fixture(autouse=True)
+def forget_positions(browser: Browser) -> Iterator[None]:
+    yield
+    browser.evaluate("location.protocol === 'file:' && sessionStorage.clear()")
+
+
 def test_every_scene_is_tested(site: Path) -> None:
     assert {file.stem for file in site.parent.glob("scenes/*.json")} == set(TOURS)
 
@@ -143,3 +149,18 @@ def test_arrow_keys_step_after_a_click_on_the_chart(browser: Browser, site: Path
     for keys, step in [([RIGHT], 3), ([LEFT], 2), ([CONTROL, RIGHT], 2), ([LEFT], 1), ([LEFT], 1)]:
         browser.press(*keys)
         assert timeline.step() == step
+
+
+def test_timeline_keeps_its_step_and_switch_during_a_visit_to_the_code(browser: Browser, site: Path) -> None:
+    timeline = Timeline(browser, site, "figure-8")
+    timeline.switch()
+    timeline.go_to(4)
+    browser.click(f"{timeline.figure} .origin a")
+    browser.wait_for("document.querySelector('.source-page') !== null")
+    browser.post("/back")
+    assert timeline.step() == 4
+    assert timeline.shown(".switch :checked") and timeline.shown(".verdict.failed")
+
+    neighbour = Timeline(browser, site, "election")
+    assert neighbour.step() == 1
+    assert neighbour.shown(".verdict.passed")
