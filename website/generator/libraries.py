@@ -9,6 +9,8 @@ from pathlib import Path
 from . import ROOT, WEBSITE
 
 CRATES = ["atoll-client", "atoll-client-lite", "atoll-job", "atoll-raft"]
+# TypeDoc writes this address from typedoc.json into each page. It becomes the path to the manual's list of references.
+MANUAL = "https://manual.invalid/"
 # The public classes are written in Python. So a stand-in for the extension saves compiling it.
 PDOC = """
 import runpy, sys, types
@@ -32,8 +34,12 @@ def write_python(folder: Path) -> None:
 def write_typescript(folder: Path, tools: Path) -> None:
     """Needs the package's dependencies and its generated messages."""
     options = ["--readme", "none", "--disableSources", "--excludeInternal", "--logLevel", "Error"]
+    options += ["--options", str(WEBSITE / "typedoc.json")]
     command = [str(tools / "node_modules/.bin/typedoc"), "src/index.ts", *options, "--out", str(folder)]
     subprocess.run(command, cwd=ROOT / "typescript", check=True)
+    for page in folder.rglob("*.html"):
+        home = os.path.relpath(folder / "../index.html", page.parent)
+        page.write_text(page.read_text(encoding="utf-8").replace(MANUAL, home), encoding="utf-8")
 
 
 def write_rust(folder: Path, target: Path) -> None:

@@ -75,6 +75,13 @@ def test_reference_of_a_library_has_its_methods(browser: Browser, site: Path, pa
     assert text in " ".join(browser.evaluate("document.body.innerText").split())
 
 
+@pytest.mark.parametrize("page", ["typescript/index.html", "typescript/interfaces/Stream.html", "python/atoll/aio.html"])
+def test_reference_of_a_library_links_back_to_the_manual(browser: Browser, site: Path, page: str) -> None:
+    browser.open(site / "reference" / page)
+    links = """[...document.links].filter(it => it.checkVisibility() && it.text === "Atoll's manual")"""
+    assert browser.evaluate(f"{links}.map(it => it.href)") == [(site / "reference/index.html").as_uri()]
+
+
 def test_pages_fit_a_phone(browser: Browser, site: Path) -> None:
     browser.post("/goog/cdp/execute", cmd="Emulation.setDeviceMetricsOverride", params=PHONE)
     pages = ["index", "docs/performance", "docs/configuration", "reference/cli/serve", "reference/grpc/streams"]
