@@ -34,6 +34,17 @@ QUESTIONS = {
     "PutRequest": "reference/grpc/kv.html#type-putrequest",
 }
 FIRST_RESULTS = 5
+# WCAG 2, level AA.
+CONTRAST_MIN = 4.5
+# The distinct pairs of a link's or a button's colour and the first opaque colour behind it.
+READ_COLOURS = """(() => {
+    const behind = (it) => {
+        const colour = getComputedStyle(it).backgroundColor;
+        return colour.startsWith('rgb(') ? colour : behind(it.parentElement);
+    };
+    const parts = [...document.querySelectorAll('main a, .chapter a.active, .timeline button.current')];
+    return [...new Set(parts.map(it => `${getComputedStyle(it).color} on ${behind(it)}`))];
+})()"""
 
 
 def test_search_answers_everyday_questions(browser: Browser, site: Path) -> None:
@@ -80,6 +91,27 @@ def test_reference_of_a_library_links_back_to_the_manual(browser: Browser, site:
     browser.open(site / "reference" / page)
     links = """[...document.links].filter(it => it.checkVisibility() && it.text === "Atoll's manual")"""
     assert browser.evaluate(f"{links}.map(it => it.href)") == [(site / "reference/index.html").as_uri()]
+
+
+@pytest.mark.parametrize("theme", ["light", "rust", "coal", "navy", "ayu"])
+def test_links_stand_out_from_their_background(browser: Browser, site: Path, theme: str) -> None:
+    for page in ["course", "concepts/raft"]:
+        browser.open(site / f"docs/{page}.html")
+        # The theme's button would store the choice for the other tests.
+        browser.evaluate(f"document.documentElement.className = 'js {theme}'")
+        browser.evaluate("document.getAnimations().forEach(it => it.finish())")
+        pairs = browser.evaluate(READ_COLOURS)
+        assert pairs
+        for pair in pairs:
+            darker, lighter = sorted(luminance(colour) for colour in pair.split(" on "))
+            assert (lighter + 0.05) / (darker + 0.05) >= CONTRAST_MIN, pair
+
+
+def luminance(colour: str) -> float:
+    """The relative luminance of `rgb(R, G, B)`, as WCAG 2 defines it."""
+    channels = [int(it) / 255 for it in re.findall(r"\d+", colour)]
+    red, green, blue = (it / 12.92 if it <= 0.04045 else ((it + 0.055) / 1.055) ** 2.4 for it in channels)
+    return 0.2126 * red + 0.7152 * green + 0.0722 * blue
 
 
 def test_pages_fit_a_phone(browser: Browser, site: Path) -> None:
