@@ -38,6 +38,7 @@ def main() -> None:
     write_book(book, args.binary, manual, scenes)
     subprocess.run([tools / "conda/bin/mdbook", "build", book, "--dest-dir", site], check=True)
     stop_marking_stop_words(site)
+    timelines.draw(site, manual, scenes)
     pages.write_linked_sources(manual, site)
     for scene in scenes.values():
         source.write_file(scene["code"]["path"], site)
@@ -64,7 +65,7 @@ def write_book(book: Path, binary: Path, manual: dict[str, str], scenes: dict[st
     references = {"reference/index.md": REFERENCES.format(version=version, rust=rust)}
     references |= cli.pages(binary) | grpc.pages(api)
     files = references | {
-        pages.site_path(path): timelines.insert(pages.convert(path, manual, folder), path, scenes) for path in manual
+        pages.site_path(path): timelines.insert(pages.convert(path, manual, folder), scenes) for path in manual
     }
     files["SUMMARY.md"] = contents.summary(manual, references)
     files["reference/openapi.json"] = json.dumps(openapi.describe(api, version), indent=1)

@@ -13,9 +13,10 @@ from html import escape
 from pathlib import Path
 from typing import TypedDict
 
-from . import ROOT, source
+from . import ROOT, pages, source
 
 MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
+RUNS = "<!-- the runs of {name} -->"
 ROW_PIXELS = 34
 BAND_PIXELS = 12
 # The roles of each colour in timeline.css.
@@ -85,21 +86,36 @@ def run(program: Path, folder: Path) -> dict[str, Scene]:
     return {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in folder.glob("*.json")}
 
 
-def insert(text: str, page: str, scenes: dict[str, Scene]) -> str:
-    """Replaces the markers in the text of a page."""
-    return MARKER.sub(lambda marker: figure(scenes[marker["name"]], page), text)
+def insert(text: str, scenes: dict[str, Scene]) -> str:
+    """Replaces the markers in the Markdown of a page by figures that have only a title and a safeguard."""
+    return MARKER.sub(lambda marker: figure(scenes[marker["name"]]), text)
 
 
-def figure(scene: Scene, page: str) -> str:
+def figure(scene: Scene) -> str:
+    name = scene["name"]
+    return (
+        f'<figure class="timeline" id="timeline-{name}"><figcaption>{escape(scene["title"])}</figcaption> '
+        f'<p class="safeguard"><b>Safeguard:</b> {escape(scene["safeguard"])}</p>{RUNS.format(name=name)}</figure>'
+    )
+
+
+def draw(site: Path, manual: dict[str, str], scenes: dict[str, Scene]) -> None:
+    """Fills the figures after mdBook has built the site, so that its search does not quote their controls."""
+    for page, text in manual.items():
+        for name in MARKER.findall(text):
+            file = (site / pages.site_path(page)).with_suffix(".html")
+            before, after = file.read_text(encoding="utf-8").split(RUNS.format(name=name))
+            file.write_text(before + runs_html(scenes[name], page) + after, encoding="utf-8")
+
+
+def runs_html(scene: Scene, page: str) -> str:
     name, participants = scene["name"], scene["participants"]
     return (
-        f'<figure class="timeline" id="timeline-{name}"><figcaption>{escape(scene["title"])}</figcaption>'
-        f'<p class="safeguard"><b>Safeguard:</b> {escape(scene["safeguard"])}</p>'
         '<label class="switch" hidden><input type="checkbox" role="switch" autocomplete="off"> '
         "Remove the safeguard</label>"
         f"{run_html(scene['with'], participants, f'{name}-with', 'This run, with the safeguard')}"
         f"{run_html(scene['without'], participants, f'{name}-without', 'This run, without the safeguard')}"
-        f"{excerpt(scene['code'], page)}</figure>"
+        f"{excerpt(scene['code'], page)}"
     )
 
 

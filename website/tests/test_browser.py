@@ -72,6 +72,15 @@ def test_search_finds_each_subject_of_the_course(browser: Browser, site: Path) -
     assert not unanswered, json.dumps(unanswered, indent=1)
 
 
+def test_search_finds_a_timeline_and_quotes_none_of_its_controls(browser: Browser, site: Path) -> None:
+    browser.open(site / "docs/tutorial.html")
+    browser.click("#mdbook-search-toggle")
+    assert "/docs/concepts/partitioning.html" in browser.search("A shard moves to another node")[0]
+    # An excerpt is a part of one of these texts.
+    texts = browser.evaluate("Object.values(window.search.index.documentStore.docs).map(it => it.body)")
+    assert not [text for text in texts if re.search(r"Remove the safeguard|Back Next|Step \d of \d", text)]
+
+
 @pytest.mark.parametrize(
     ("page", "text"),
     [
