@@ -64,9 +64,9 @@ def write_book(book: Path, binary: Path, manual: dict[str, str], scenes: dict[st
     rust = ", ".join(f"[`{it}`](rust/{it.replace('-', '_')}/index.html)" for it in libraries.CRATES)
     references = {"reference/index.md": REFERENCES.format(version=version, rust=rust)}
     references |= cli.pages(binary) | grpc.pages(api)
-    files = references | {
-        pages.site_path(path): timelines.insert(pages.convert(path, manual, folder), scenes) for path in manual
-    }
+    files = dict(references)
+    for path in manual:
+        files[pages.site_path(path)] = timelines.insert(pages.convert(path, manual, folder), path, manual, scenes)
     files["SUMMARY.md"] = contents.summary(manual, references)
     files["reference/openapi.json"] = json.dumps(openapi.describe(api, version), indent=1)
     for path, text in files.items():

@@ -5,6 +5,7 @@ The example `scenes` of the simulator writes each scene as JSON. The HTML has al
 """
 
 import json
+import posixpath
 import re
 import shutil
 import subprocess
@@ -13,9 +14,10 @@ from html import escape
 from pathlib import Path
 from typing import TypedDict
 
-from . import ROOT, pages, source
+from . import ROOT, markdown, pages, source
 
 MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
+LIST_MARKER = "<!-- list of timelines -->"
 RUNS = "<!-- the runs of {name} -->"
 ROW_PIXELS = 34
 BAND_PIXELS = 12
@@ -86,9 +88,31 @@ def run(program: Path, folder: Path) -> dict[str, Scene]:
     return {file.stem: json.loads(file.read_text(encoding="utf-8")) for file in folder.glob("*.json")}
 
 
-def insert(text: str, scenes: dict[str, Scene]) -> str:
-    """Replaces the markers in the Markdown of a page by figures that have only a title and a safeguard."""
+def insert(text: str, page: str, manual: dict[str, str], scenes: dict[str, Scene]) -> str:
+    """Replaces the markers in the Markdown of a page by figures that have only a title and a safeguard.
+
+    The page also gets links to them, below its title.
+    """
+    if LIST_MARKER in text:
+        text = text.replace(LIST_MARKER, list_all(page, manual, scenes))
+    if links := [link(scenes[name], "") for name in MARKER.findall(text)]:
+        label = "Timeline" if len(links) == 1 else "Timelines"
+        text = text.replace("\n", f"\n\n{label} on this page: {'; '.join(links)}.\n", 1)
     return MARKER.sub(lambda marker: figure(scenes[marker["name"]]), text)
+
+
+def list_all(page: str, manual: dict[str, str], scenes: dict[str, Scene]) -> str:
+    """Returns the table that replaces `LIST_MARKER`. It has the timelines of the tours that the page links to."""
+    rows = []
+    for tour in dict.fromkeys(pages.linked_pages(page, manual[page])):
+        title = manual[tour].partition("\n")[0].removeprefix("# ")
+        path = posixpath.relpath(pages.site_path(tour), posixpath.dirname(page))
+        rows += [[link(scenes[name], path), title] for name in MARKER.findall(manual[tour])]
+    return markdown.table(["timeline", "tour"], rows)
+
+
+def link(scene: Scene, path: str) -> str:
+    return f"[{markdown.escaped(scene['title'])}]({path}#timeline-{scene['name']})"
 
 
 def figure(scene: Scene) -> str:

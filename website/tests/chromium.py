@@ -55,6 +55,10 @@ class Browser:
         self.evaluate(f"document.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
         self.post(f"{self.element(selector)}/click")
 
+    def is_on_screen(self, selector: str) -> bool:
+        box = self.evaluate(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
+        return 0 <= box["top"] < box["bottom"] <= self.evaluate("innerHeight")
+
     def press(self, *keys: str) -> None:
         """Presses the keys together, wherever the focus is."""
         actions = [{"type": kind, "value": key} for kind in ["keyDown", "keyUp"] for key in keys]

@@ -164,3 +164,24 @@ def test_timeline_keeps_its_step_and_switch_during_a_visit_to_the_code(browser: 
     neighbour = Timeline(browser, site, "election")
     assert neighbour.step() == 1
     assert neighbour.shown(".verdict.passed")
+
+
+def test_list_of_tours_links_to_each_timeline(browser: Browser, site: Path) -> None:
+    browser.open(site / "docs/concepts/index.html")
+    links = browser.evaluate("""[...document.querySelectorAll('main a[href*="#timeline-"]')].map(it => it.href)""")
+    folder = (site / "docs/concepts").as_uri()
+    assert sorted(links) == sorted(f"{folder}/{tour}.html#timeline-{scene}" for scene, tour in TOURS.items())
+
+
+@pytest.mark.parametrize("scene", TOURS)
+def test_first_screen_of_a_tour_links_to_its_timeline(browser: Browser, site: Path, scene: str) -> None:
+    timeline = Timeline(browser, site, scene)
+    link = f'main a[href="{timeline.figure}"]'
+    assert browser.is_on_screen(link)
+    browser.click(link)
+    assert browser.is_on_screen(f"{timeline.figure} figcaption")
+
+
+def test_section_on_figure_8_begins_with_its_timeline(browser: Browser, site: Path) -> None:
+    browser.open(site / "docs/concepts/raft.html", "#figure-8-a-majority-is-not-always-enough")
+    assert browser.is_on_screen("#timeline-figure-8 .run:not([hidden]) svg")
