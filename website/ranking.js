@@ -1,14 +1,22 @@
 // Ranks the pages for users above the references, and those above the pages for contributors.
-// mdBook has no setting for the weight of a page, so this wraps the search of its library.
+// It also adds the manual's terms for some words that the manual does not use.
+// mdBook has no setting for either, so this wraps the search of its library.
 (() => {
   const WEIGHTS = [
     [/^(docs\/(design|formats|adr)\/|docs\/(ARCHITECTURE|testing|simulator|known-failures)\.|crates\/|scenarios\/|CONTRIBUTING\.)/, 0.4],
     [/^reference\/grpc\//, 0.4],
     [/^reference\//, 0.6],
   ];
+  const SYNONYMS = [
+    [/\brotat(e|ing|ion)\b/i, "renew certificates"],
+    [/\bgolang\b/i, "Go gRPC"],
+    [/\bpub[/ -]?sub\b/i, "publish-subscribe"],
+    [/\b2pc\b/i, "two-phase commit"],
+  ];
   const search = elasticlunr.Index.prototype.search;
   elasticlunr.Index.prototype.search = function (query, options) {
-    const results = search.call(this, query, options);
+    const terms = SYNONYMS.filter(([pattern]) => pattern.test(query)).map(([, term]) => term);
+    const results = search.call(this, [query, ...terms].join(" "), options);
     for (const result of results) {
       const url = window.search.doc_urls[result.ref];
       result.score *= WEIGHTS.find(([pattern]) => pattern.test(url))?.[1] ?? 1;

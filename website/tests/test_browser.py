@@ -29,6 +29,11 @@ QUESTIONS = {
     "list all keys with a prefix": "docs/cli.html#list-all-keys-with-a-prefix",
     "ACID": "docs/concepts/transactions.html",
     "RPC": "docs/concepts/remote-calls.html",
+    "rotate": "docs/security.html#certificates",
+    "rotate a certificate": "docs/security.html#certificates",
+    "golang": "docs/grpc.html#connect-from-go",
+    "pub/sub": "docs/concepts/publish-subscribe.html",
+    "2PC": "docs/concepts/transactions.html",
     "Sidekiq": "docs/comparison.html#river-and-sidekiq",
     "atoll stream redrive": "reference/cli/stream.html#atoll-stream-redrive",
     "PutRequest": "reference/grpc/kv.html#type-putrequest",
@@ -67,7 +72,7 @@ def test_search_finds_each_subject_of_the_course(browser: Browser, site: Path) -
     unanswered = {}
     for subject, tour in subjects:
         results = browser.search(subject)[:FIRST_RESULTS]
-        if not any(f"/docs/{tour}.html" in url or "/docs/course.html" in url for url in results):
+        if not any(f"/docs/{tour}.html" in url for url in results):
             unanswered[subject] = results
     assert not unanswered, json.dumps(unanswered, indent=1)
 
