@@ -19,6 +19,8 @@ from . import ROOT, markdown, pages, source
 MARKER = re.compile(r"^<!-- timeline: (?P<name>[a-z0-9-]+) -->$", re.MULTILINE)
 LIST_MARKER = "<!-- list of timelines -->"
 RUNS = "<!-- the runs of {name} -->"
+# A scene begins the caption like this when it has gone back to an earlier step.
+OTHER_ENDING = re.compile(r"Here is another ending, without steps? (?P<first>\d+)")
 ROW_PIXELS = 34
 BAND_PIXELS = 12
 # The roles of each colour in timeline.css.
@@ -34,6 +36,7 @@ LEGEND = (
     '<p class="legend">A box is a log entry with its term and command: t2 means term 2. Each leader begins with an '
     "entry that has no command. A box is filled if its node knows that the entry is committed.</p>"
 )
+COMMIT_INDEX = "Its appends and heartbeats carry that number. Routine heartbeats are not drawn."
 
 Message = TypedDict("Message", {"from": str, "to": str, "text": str, "lost": bool})
 
@@ -147,15 +150,32 @@ def run_html(run: Run, participants: list[str], name: str, title: str) -> str:
     count = len(run["steps"])
     buttons = "".join(f'<button aria-label="Step {at}">{at}</button>' for at in range(1, count + 1))
     names = "".join(f"<span>{escape(it)}</span>" for it in participants)
-    steps = "".join(step_html(step, at + 1, count, participants) for at, step in enumerate(run["steps"]))
+    steps = "".join(step_html(run["steps"], at, participants) for at in range(count))
     outcome = "passed" if run["passed"] else "failed"
     return (
         f'<div class="run"><div class="chart"><div class="step-buttons">{buttons}</div>'
-        f'<div class="names">{names}</div>{chart(run["steps"], participants, name)}</div>'
+        f'<div class="names">{names}</div>{chart(run["steps"], participants, name)}{endings(run["steps"])}</div>'
         '<div class="stepper" hidden><button class="back">Back</button> <button class="next">Next</button></div>'
         f'<div class="steps" aria-live="polite">{steps}</div>'
         f'<p class="verdict {outcome}"><b>{title}:</b> {escape(run["verdict"])}</p></div>'
     )
+
+
+def previous(steps: list[Step], at: int) -> int:
+    """Returns the index of the step that a step continues, or -1 for the first."""
+    ending = OTHER_ENDING.match(steps[at]["caption"])
+    return int(ending["first"]) - 2 if ending else at - 1
+
+
+def endings(steps: list[Step]) -> str:
+    """Cuts the chart before a step that goes back in time, and says below the cut where the step continues."""
+    cuts = "".join(
+        f'<p class="ending" style="left: {at * 100 / len(steps):.2f}%">'
+        f"<span>Another ending, after step {previous(steps, at) + 1}</span></p>"
+        for at in range(len(steps))
+        if previous(steps, at) != at - 1
+    )
+    return f'<div class="endings">{cuts}</div>' if cuts else ""
 
 
 def chart(steps: list[Step], participants: list[str], name: str) -> str:
@@ -200,7 +220,8 @@ def arrow(message: Message, left: float, right: float, middles: dict[str, int], 
     return f'<line class="{fate}" {ends} marker-end="url(#{name}-{fate})"/>'
 
 
-def step_html(step: Step, number: int, count: int, participants: list[str]) -> str:
+def step_html(steps: list[Step], at: int, participants: list[str]) -> str:
+    step = steps[at]
     states = "".join(state_html(name, state) for name, state in zip(participants, step["states"], strict=True))
     has_logs = any(state["log"] for state in step["states"])
     messages = "".join(
@@ -209,10 +230,35 @@ def step_html(step: Step, number: int, count: int, participants: list[str]) -> s
         for it in step["messages"]
     )
     return (
-        f'<div class="step"><p class="caption"><b>Step {number} of {count}.</b> {escape(step["caption"])}</p>'
+        f'<div class="step"><p class="caption"><b>Step {at + 1} of {len(steps)}.</b> {escape(step["caption"])}</p>'
         f'<div class="details"><div><div class="states">{states}</div>{LEGEND if has_logs else ""}</div>'
-        f"<ol>{messages}</ol></div></div>"
+        f"<div><ol>{messages}</ol>{commit_notes(steps, at, participants)}</div></div></div>"
     )
+
+
+def commit_notes(steps: list[Step], at: int, participants: list[str]) -> str:
+    """Says why a follower's entries become committed in a step. The messages of a scene don't show that."""
+    before = previous(steps, at)
+    told: dict[int, list[str]] = {}
+    for row, state in enumerate(steps[at]["states"]):
+        known = commit_index(steps[before]["states"][row]) if before >= 0 else 0
+        if state["role"] == "follower" and commit_index(state) > known:
+            told.setdefault(commit_index(state), []).append(participants[row])
+    if not told:
+        return ""
+    notes = " ".join(
+        f"The leader has told {enumeration(names)} that entry {index} is committed." for index, names in told.items()
+    )
+    return f'<p class="commits">{escape(notes)} {COMMIT_INDEX}</p>'
+
+
+def commit_index(state: State) -> int:
+    return sum(entry["committed"] for entry in state["log"])
+
+
+def enumeration(names: list[str]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def state_html(name: str, state: State) -> str:

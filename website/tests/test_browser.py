@@ -100,7 +100,9 @@ def test_reference_of_a_library_has_its_methods(browser: Browser, site: Path, pa
     assert text in " ".join(browser.evaluate("document.body.innerText").split())
 
 
-@pytest.mark.parametrize("page", ["typescript/index.html", "typescript/interfaces/Stream.html", "python/atoll/aio.html"])
+@pytest.mark.parametrize(
+    "page", ["typescript/index.html", "typescript/interfaces/Stream.html", "python/atoll/aio.html"]
+)
 def test_reference_of_a_library_links_back_to_the_manual(browser: Browser, site: Path, page: str) -> None:
     browser.open(site / "reference" / page)
     links = """[...document.links].filter(it => it.checkVisibility() && it.text === "Atoll's manual")"""

@@ -1,6 +1,7 @@
 """Tries the timelines of the tours in Chromium."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -185,3 +186,41 @@ def test_first_screen_of_a_tour_links_to_its_timeline(browser: Browser, site: Pa
 def test_section_on_figure_8_begins_with_its_timeline(browser: Browser, site: Path) -> None:
     browser.open(site / "docs/concepts/raft.html", "#figure-8-a-majority-is-not-always-enough")
     assert browser.is_on_screen("#timeline-figure-8 .run:not([hidden]) svg")
+
+
+def term(step: Any) -> int:
+    """The latest term that a node has reached. It only grows, unless the scene goes back in time."""
+    terms = re.findall(r"\bterm (\d+)", " ".join(state["text"] for state in step["states"]))
+    return max(map(int, terms), default=0)
+
+
+@pytest.mark.parametrize("scene", TOURS)
+def test_chart_is_cut_where_its_run_goes_back_in_time(browser: Browser, site: Path, scene: str) -> None:
+    timeline = Timeline(browser, site, scene)
+    for run in ["with", "without"]:
+        terms = [term(step) for step in timeline.scene[run]["steps"]]
+        returns = [at for at in range(1, len(terms)) if terms[at] < terms[at - 1]]
+        columns, cuts = (
+            browser.evaluate(
+                f"[...document.querySelectorAll('{timeline.run} {it}')].map(it => it.getBoundingClientRect().x)"
+            )
+            for it in [".column", ".ending"]
+        )
+        assert cuts == pytest.approx([columns[at] for at in returns], abs=1)
+        if (scene, run) == ("figure-8", "with"):
+            assert returns == [6]
+            assert timeline.shown(".ending") == ["Another ending, after step 4"]
+        timeline.switch()
+
+
+def test_figure_8_says_how_followers_learn_of_a_commit(browser: Browser, site: Path) -> None:
+    timeline = Timeline(browser, site, "figure-8")
+    notes = {}
+    for step in range(1, 9):
+        timeline.go_to(step)
+        notes |= {step: note.partition(". ")[0] for note in timeline.shown(".commits")}
+    assert notes == {
+        1: "The leader has told node 2, node 3, node 4 and node 5 that entry 1 is committed",
+        6: "The leader has told node 2, node 3 and node 4 that entry 3 is committed",
+        7: "The leader has told node 2 and node 3 that entry 3 is committed",
+    }
