@@ -18,6 +18,7 @@ UINT32: Json = {"type": "integer", "format": "int64", "minimum": 0, "maximum": 2
 UINT64: Json = {"type": "string", "format": "uint64", "pattern": "^[0-9]+$"}
 SCALARS: dict[str, Json] = {
     "bool": {"type": "boolean"},
+    "double": {"type": "number", "format": "double"},
     "string": TEXT,
     "bytes": {"$ref": "#/components/schemas/Bytes"},
     "uint32": UINT32,

@@ -15,6 +15,7 @@ import pytest
 
 JOIN = {"stream": "mail", "consumer": "sender", "ttl_ms": "60000"}
 PUT = {"key": "a", "value": {"base64": "/w=="}}
+WEIGHTED_QUEUE = {"stream": "news", "weight": 0.5}
 # Routes and requests, in an order in which each succeeds.
 CALLS: list[tuple[str, Any]] = [
     ("kv/put", PUT),
@@ -28,6 +29,9 @@ CALLS: list[tuple[str, Any]] = [
     ("streams/create", {"stream": "mail", "options": {"work": True}}),
     ("streams/publish", {"stream": "mail", "messages": [{"body": "hello"}]}),
     ("streams/fetch", {"join": JOIN}),
+    ("streams/create", {"stream": "news", "options": {"work": True}}),
+    ("streams/publish", {"stream": "news", "messages": [{"body": "hello"}]}),
+    ("streams/fetch", {"join": {"consumer": "auditor", "ttl_ms": "60000"}, "queues": [WEIGHTED_QUEUE]}),
     ("streams/info", {"stream": "mail"}),
     ("streams/controls", {"stream": "mail"}),
 ]
