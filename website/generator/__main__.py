@@ -34,10 +34,11 @@ def main() -> None:
     args = parser.parse_args()
     folder, tools = args.folder.resolve(), args.tools.resolve()
     book, site = folder / "book", folder / "site"
-    manual, scenes = pages.read(), timelines.run(args.scenes)
+    manual, scenes = pages.read(), timelines.run(args.scenes, folder / "scenes")
     write_book(book, args.binary, manual, scenes)
     subprocess.run([tools / "conda/bin/mdbook", "build", book, "--dest-dir", site], check=True)
     stop_marking_stop_words(site)
+    timelines.draw(site, manual, scenes)
     pages.write_linked_sources(manual, site)
     for scene in scenes.values():
         source.write_file(scene["code"]["path"], site)
@@ -63,9 +64,9 @@ def write_book(book: Path, binary: Path, manual: dict[str, str], scenes: dict[st
     rust = ", ".join(f"[`{it}`](rust/{it.replace('-', '_')}/index.html)" for it in libraries.CRATES)
     references = {"reference/index.md": REFERENCES.format(version=version, rust=rust)}
     references |= cli.pages(binary) | grpc.pages(api)
-    files = references | {
-        pages.site_path(path): timelines.insert(pages.convert(path, manual, folder), path, scenes) for path in manual
-    }
+    files = dict(references)
+    for path in manual:
+        files[pages.site_path(path)] = timelines.insert(pages.convert(path, manual, folder), path, manual, scenes)
     files["SUMMARY.md"] = contents.summary(manual, references)
     files["reference/openapi.json"] = json.dumps(openapi.describe(api, version), indent=1)
     for path, text in files.items():

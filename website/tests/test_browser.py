@@ -1,18 +1,12 @@
 """Opens the site from its folder in Chromium, without a network."""
 
 import json
-import os
 import re
-import subprocess
-import time
-import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
+from chromium import Browser
 
-TIMEOUT_SECONDS = 120
 PHONE = {"width": 375, "height": 700, "deviceScaleFactor": 1, "mobile": False}
 # A question, and the page or section that must be among the first results.
 QUESTIONS = {
@@ -35,89 +29,27 @@ QUESTIONS = {
     "list all keys with a prefix": "docs/cli.html#list-all-keys-with-a-prefix",
     "ACID": "docs/concepts/transactions.html",
     "RPC": "docs/concepts/remote-calls.html",
+    "rotate": "docs/security.html#certificates",
+    "rotate a certificate": "docs/security.html#certificates",
+    "golang": "docs/grpc.html#connect-from-go",
+    "pub/sub": "docs/concepts/publish-subscribe.html",
+    "2PC": "docs/concepts/transactions.html",
     "Sidekiq": "docs/comparison.html#river-and-sidekiq",
     "atoll stream redrive": "reference/cli/stream.html#atoll-stream-redrive",
     "PutRequest": "reference/grpc/kv.html#type-putrequest",
 }
 FIRST_RESULTS = 5
-# The scenes of each tour.
-TIMELINES = {
-    "raft": ["election", "figure-8"],
-    "consistency": ["stale-read"],
-    "quorums": ["read-repair"],
-    "conflicts": ["conflict"],
-    "primary-backup": ["failover"],
-    "transactions": ["two-phase-commit"],
-    "locks": ["fenced-lock"],
-    "partitioning": ["shard-move"],
-    "mapreduce": ["lost-map-task"],
-}
-
-
-class Browser:
-    """A session of ChromeDriver."""
-
-    def __init__(self, port: str) -> None:
-        self.url = f"http://127.0.0.1:{port}/session"
-        flags = ["--headless", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
-        flags += ["--host-resolver-rules=MAP * ~NOTFOUND", "--window-size=1280,900"]
-        if os.geteuid() == 0:
-            flags.append("--no-sandbox")
-        session = self.post("", capabilities={"alwaysMatch": {"goog:chromeOptions": {"args": flags}}})
-        self.url += f"/{session['sessionId']}"
-
-    def post(self, path: str, **body: Any) -> Any:
-        return self.send(urllib.request.Request(self.url + path, json.dumps(body).encode()))
-
-    def send(self, request: urllib.request.Request) -> Any:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
-            return json.load(response)["value"]
-
-    def open(self, page: Path, query: str = "") -> None:
-        self.post("/url", url=page.as_uri() + query)
-
-    def evaluate(self, expression: str) -> Any:
-        return self.post("/execute/sync", script=f"return {expression}", args=[])
-
-    def wait_for(self, expression: str) -> Any:
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not (value := self.evaluate(expression)):
-            assert time.monotonic() < deadline, f"never true: {expression}"
-            time.sleep(0.1)
-        return value
-
-    def element(self, selector: str) -> str:
-        [element] = self.post("/element", using="css selector", value=selector).values()
-        return f"/element/{element}"
-
-    def click(self, selector: str) -> None:
-        # The menu bar may cover an element at the edge of the window.
-        self.evaluate(f"document.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
-        self.post(f"{self.element(selector)}/click")
-
-    def search(self, question: str) -> list[str]:
-        """Types into the open search bar, and returns the addresses of the results."""
-        bar = self.element("#mdbook-searchbar")
-        self.post(f"{bar}/clear")
-        self.post(f"{bar}/value", text=question)
-        header = "document.getElementById('mdbook-searchresults-header').textContent"
-        self.wait_for(f"{header}.includes({json.dumps(repr(question))})")
-        results = self.evaluate("[...document.querySelectorAll('#mdbook-searchresults a')].map(it => it.href)")
-        return [re.sub(r"\?[^#]*", "", url) for url in results]
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with subprocess.Popen(["chromedriver", "--port=0"], stdout=subprocess.PIPE, text=True) as driver:
-        try:
-            assert driver.stdout
-            ports = (re.search(r"successfully on port (\d+)", line) for line in driver.stdout)
-            session = Browser(next(filter(None, ports))[1])
-            yield session
-            session.send(urllib.request.Request(session.url, method="DELETE"))
-        finally:
-            driver.terminate()
+# WCAG 2, level AA.
+CONTRAST_MIN = 4.5
+# The distinct pairs of a link's or a button's colour and the first opaque colour behind it.
+READ_COLOURS = """(() => {
+    const behind = (it) => {
+        const colour = getComputedStyle(it).backgroundColor;
+        return colour.startsWith('rgb(') ? colour : behind(it.parentElement);
+    };
+    const parts = [...document.querySelectorAll('main a, .chapter a.active, .timeline button.current')];
+    return [...new Set(parts.map(it => `${getComputedStyle(it).color} on ${behind(it)}`))];
+})()"""
 
 
 def test_search_answers_everyday_questions(browser: Browser, site: Path) -> None:
@@ -140,34 +72,18 @@ def test_search_finds_each_subject_of_the_course(browser: Browser, site: Path) -
     unanswered = {}
     for subject, tour in subjects:
         results = browser.search(subject)[:FIRST_RESULTS]
-        if not any(f"/docs/{tour}.html" in url or "/docs/course.html" in url for url in results):
+        if not any(f"/docs/{tour}.html" in url for url in results):
             unanswered[subject] = results
     assert not unanswered, json.dumps(unanswered, indent=1)
 
 
-@pytest.mark.parametrize(("tour", "scene"), [(tour, scene) for tour in TIMELINES for scene in TIMELINES[tour]])
-def test_timeline_steps_through_both_runs(browser: Browser, site: Path, tour: str, scene: str) -> None:
-    browser.open(site / f"docs/concepts/{tour}.html")
-    timeline, run = f"#timeline-{scene}", f"#timeline-{scene} .run:not([hidden])"
-
-    def shown(selector: str) -> list[str]:
-        parts = f"[...document.querySelectorAll('{timeline} {selector}')]"
-        return browser.evaluate(f"{parts}.filter(it => it.checkVisibility()).map(it => it.textContent)")
-
-    for verdict in [".verdict.passed", ".verdict.failed"]:
-        assert len(shown(".verdict")) == len(shown(verdict)) == 1
-        count = len(shown(".step-buttons button"))
-        assert count >= 3
-        browser.click(f"{run} .step-buttons button")
-        for step in range(1, count + 1):
-            [caption] = shown(".caption")
-            assert caption.startswith(f"Step {step} of {count}.")
-            browser.click(f"{run} .next")
-        browser.click(f"{timeline} .switch")
-
-    [line] = shown(".listing .marked")
-    browser.click(f"{timeline} .origin a")
-    assert browser.wait_for("document.querySelector('.source-page :target')?.textContent") == line
+def test_search_finds_a_timeline_and_quotes_none_of_its_controls(browser: Browser, site: Path) -> None:
+    browser.open(site / "docs/tutorial.html")
+    browser.click("#mdbook-search-toggle")
+    assert "/docs/concepts/partitioning.html" in browser.search("A shard moves to another node")[0]
+    # An excerpt is a part of one of these texts.
+    texts = browser.evaluate("Object.values(window.search.index.documentStore.docs).map(it => it.body)")
+    assert not [text for text in texts if re.search(r"Remove the safeguard|Back Next|Step \d of \d", text)]
 
 
 @pytest.mark.parametrize(
@@ -184,10 +100,41 @@ def test_reference_of_a_library_has_its_methods(browser: Browser, site: Path, pa
     assert text in " ".join(browser.evaluate("document.body.innerText").split())
 
 
+@pytest.mark.parametrize(
+    "page", ["typescript/index.html", "typescript/interfaces/Stream.html", "python/atoll/aio.html"]
+)
+def test_reference_of_a_library_links_back_to_the_manual(browser: Browser, site: Path, page: str) -> None:
+    browser.open(site / "reference" / page)
+    links = """[...document.links].filter(it => it.checkVisibility() && it.text === "Atoll's manual")"""
+    assert browser.evaluate(f"{links}.map(it => it.href)") == [(site / "reference/index.html").as_uri()]
+
+
+@pytest.mark.parametrize("theme", ["light", "rust", "coal", "navy", "ayu"])
+def test_links_stand_out_from_their_background(browser: Browser, site: Path, theme: str) -> None:
+    for page in ["course", "concepts/raft"]:
+        browser.open(site / f"docs/{page}.html")
+        # The theme's button would store the choice for the other tests.
+        browser.evaluate(f"document.documentElement.className = 'js {theme}'")
+        browser.evaluate("document.getAnimations().forEach(it => it.finish())")
+        pairs = browser.evaluate(READ_COLOURS)
+        assert pairs
+        for pair in pairs:
+            darker, lighter = sorted(luminance(colour) for colour in pair.split(" on "))
+            assert (lighter + 0.05) / (darker + 0.05) >= CONTRAST_MIN, pair
+
+
+def luminance(colour: str) -> float:
+    """The relative luminance of `rgb(R, G, B)`, as WCAG 2 defines it."""
+    channels = [int(it) / 255 for it in re.findall(r"\d+", colour)]
+    red, green, blue = (it / 12.92 if it <= 0.04045 else ((it + 0.055) / 1.055) ** 2.4 for it in channels)
+    return 0.2126 * red + 0.7152 * green + 0.0722 * blue
+
+
 def test_pages_fit_a_phone(browser: Browser, site: Path) -> None:
     browser.post("/goog/cdp/execute", cmd="Emulation.setDeviceMetricsOverride", params=PHONE)
     pages = ["index", "docs/performance", "docs/configuration", "reference/cli/serve", "reference/grpc/streams"]
-    for page in [*pages, "docs/course", *(f"docs/concepts/{tour}" for tour in TIMELINES)]:
+    tours = [f"docs/concepts/{tour.stem}" for tour in site.glob("docs/concepts/*.html")]
+    for page in [*pages, "docs/course", *tours]:
         browser.open(site / f"{page}.html")
         overflow = browser.evaluate("(it => it.scrollWidth - it.clientWidth)(document.querySelector('.content'))")
         assert overflow == 0, page
