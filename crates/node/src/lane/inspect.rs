@@ -125,7 +125,11 @@ impl Lane {
                 && replica.timers.deliveries.counts.request_all(machine, &mut self.turn)
             {
                 self.work_left = true;
-                self.touched.extend(Some(*shard).filter(|it| !self.touched.contains(it)));
+                // Without the flag, its next input would list the shard again. It would then apply two
+                // batches in one turn, and the second would not see the writes of the first.
+                if !std::mem::replace(&mut replica.touched, true) {
+                    self.touched.push(*shard);
+                }
             }
         }
         self.turn.bytes_read = 0;

@@ -2,14 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use atoll_api::pull_op::{Extras, PullOp, PullOptions, Start};
 use atoll_api::queue_op::QueueOp;
 use atoll_api::queued_job::QueuedJobId;
 use atoll_api::{
-    Command, JoinOp, LeaseOp, NewMessage, Op, Retention, StreamOp, StreamOptions, Worker,
+    Command, JoinOp, LeaseOp, NewMessage, Op, PutOp, Retention, StreamOp, StreamOptions, Worker,
 };
 use atoll_base::{LeaseId, Timestamp};
+use atoll_cluster::scrub::ScrubRequest;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_node::Maintenance;
+use atoll_node::{Limits, Maintenance};
 use bytes::Bytes;
 
 use crate::lanes::{Cluster, DATA, SECOND};
@@ -115,4 +117,69 @@ fn counts_of_a_large_backlog_are_exact_through_changes_and_a_restart() {
     cluster.leader(DATA);
     cluster.run(SECOND);
     assert_eq!(metrics(&mut cluster, 0), [(20, 19_978)]);
+}
+
+/// A stream of JetStream, whose count begins only on demand and takes several turns.
+fn with_uncounted_stream(limits: Limits) -> Cluster {
+    let mut cluster = Cluster::with_limits(1, Maintenance::default(), limits);
+    let (options, extras) = (StreamOptions::default(), Extras::default());
+    let create = PullOp::Configure { options, extras, creates: true };
+    let options = PullOptions { wait_ms: vec![MINUTE_MS], pending_max: 1, ..Default::default() };
+    let consumer =
+        PullOp::PutConsumer { name: "a".into(), options, start: Start::New, replaces: None };
+    for op in [create, consumer] {
+        apply(&mut cluster, StreamOp::Pull { stream: JOBS, op });
+    }
+    for _ in 0..20 {
+        publish(&mut cluster, MINUTE_MS, 1000);
+    }
+    cluster.run(SECOND);
+    cluster
+}
+
+#[test]
+fn count_for_the_metrics_continues_in_an_idle_shard() {
+    let mut cluster = with_uncounted_stream(Limits::default());
+    let (node, wall) = (cluster.leader(DATA), cluster.wall());
+    let lane = &mut cluster.nodes.get_mut(&node).unwrap().lane;
+    lane.count_streams();
+    assert!(!lane.streams(wall)[0].is_counted);
+    while cluster.round() {}
+    assert_eq!(metrics(&mut cluster, 0), [(0, 20_000)]);
+}
+
+#[test]
+fn count_for_the_metrics_does_not_apply_two_batches_in_one_turn() {
+    // Each command is an entry of its own, and each entry a batch.
+    let limits = Limits { entry_bytes_max: 1, apply_bytes_per_turn: 1, ..Limits::default() };
+    let mut cluster = with_uncounted_stream(limits);
+    let node = cluster.leader(DATA);
+    let put = Op::Put(PutOp { key: "k".into(), ..PutOp::default() });
+    for _ in 0..2 {
+        cluster.call(node, DATA, RequestBody::Command(Command::anonymous(put.clone())));
+    }
+    // This turn proposes both, and the next one commits them.
+    cluster.round();
+    cluster.nodes.get_mut(&node).unwrap().lane.count_streams();
+    cluster.run(SECOND);
+    let node = &cluster.nodes[&node];
+    let stored = node.lane.state_machine(DATA).unwrap().get(&node.engine, b"k", None);
+    assert_eq!(stored.unwrap().unwrap().version, 2);
+}
+
+#[test]
+fn search_for_a_due_job_continues_behind_many_delayed_ones() {
+    let mut cluster = with_consumer();
+    for _ in 0..12 {
+        publish(&mut cluster, 60 * MINUTE_MS, 1000);
+    }
+    publish(&mut cluster, 0, 1);
+    let node = cluster.leader(DATA);
+    let is_found = |cluster: &mut Cluster| {
+        cluster.ask(node, DATA, RequestBody::Scrub(ScrubRequest::Usage)).unwrap();
+        cluster.run(3 * SECOND);
+        cluster.nodes[&node].lane.streams(cluster.wall())[0].health[0].due_since.is_some()
+    };
+    assert!(!is_found(&mut cluster), "one search does not reach it");
+    assert!(is_found(&mut cluster));
 }
