@@ -115,3 +115,18 @@ impl Rules<'_> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problem_names_its_first_shards() {
+        let text = |count| {
+            let shards = (1..=count).map(ShardId).collect();
+            PlacementProblem { text: "wrong".to_owned(), shards, is_outside: false }.to_string()
+        };
+        assert_eq!(text(2), "wrong (shard 1 2)");
+        assert_eq!(text(10), "wrong (shard 1 2 3 4 5 6 7 8 and 2 more)");
+    }
+}

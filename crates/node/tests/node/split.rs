@@ -6,17 +6,17 @@ use std::path::Path;
 use std::rc::Rc;
 
 use atoll_api::{Command, KeyEnd, LeaseOp, Op};
-use atoll_base::{Code, Epoch, LeaseId, NodeId, Revision, ShardId, Time};
+use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, NodeId, Revision, ShardId, Time};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{
-    CallerId, Consistency, RequestBody, ResponseBody, ShardRequest, WatchSpec, plan,
+    CallerId, Consistency, Descriptor, RequestBody, ResponseBody, ShardRequest, WatchSpec, plan,
 };
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
 use atoll_replica::PeerBody;
 use atoll_state_machine::StateMachine;
-use atoll_storage::MemDisk;
+use atoll_storage::{Engine, MemDisk, Tree, WriteBatch};
 use bytes::{Buf, Bytes};
 
 use crate::lanes::{Cluster, DATA, SECOND};
@@ -520,6 +520,34 @@ fn member_that_missed_a_merge_gets_a_wider_snapshot() {
     cluster.run(60 * SECOND);
     cluster.start(NodeId(3));
     check_merged(&mut cluster, &[1, 2, 3]);
+}
+
+#[test]
+fn member_that_lacks_the_merged_state_gets_a_snapshot() {
+    let mut cluster = with_keys();
+    begin_merge(&mut cluster);
+    let commit = next_step(&mut cluster);
+    cluster.crash(NodeId(3));
+    // Its log has the entry of the merge, but the records of the child are gone.
+    let (from, to) = (CHILD.0.to_be_bytes(), (CHILD.0 + 1).to_be_bytes());
+    let mut erase = WriteBatch::new();
+    erase.delete_range(Tree::Meta, from.to_vec(), Some(Bytes::copy_from_slice(&to)));
+    cluster.nodes[&NodeId(3)].engine.write(erase).unwrap();
+    take(&mut cluster, commit);
+    cluster.start(NodeId(3));
+    check_merged(&mut cluster, &[1, 2, 3]);
+}
+
+#[test]
+fn replica_waits_for_keys_that_another_has_got_in_the_same_turn() {
+    let mut cluster = with_keys();
+    let (keyspace, template) = (KeyspaceId(9), cluster.descriptor(DATA));
+    let first = Descriptor { shard: ShardId(50), keyspace, epoch: Epoch(1), ..template };
+    let second = Descriptor { shard: ShardId(51), epoch: Epoch(2), ..first.clone() };
+    cluster.describe(NodeId(1), vec![first, second]);
+    cluster.run(SECOND);
+    assert!(cluster.has_replica(NodeId(1), ShardId(50)));
+    assert!(!cluster.has_replica(NodeId(1), ShardId(51)), "SHARD-1");
 }
 
 #[test]

@@ -4,8 +4,10 @@
 //! Figure 2 is that of "In Search of an Understandable Consensus Algorithm" (Ongaro and Ousterhout
 //! 2014); sections are those of Ongaro's thesis (2014).
 
+mod delays;
 mod figure_2;
 mod lost_data;
+mod snapshots;
 mod thesis;
 
 use std::time::Duration;
