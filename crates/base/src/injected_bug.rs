@@ -379,6 +379,30 @@ bugs! {
     /// A leader switches its shard to the newest rules before the cluster is upgraded.
     RulesBeforeUpgrade,
 
+    /// A leader's heartbeat commits an entry that the leader does not have.
+    CommitBeyondLog,
+    /// A lock is granted with the token of the grant before.
+    TokenReused,
+    /// The size of a request is compared with its limit in the wrong unit.
+    LimitInWrongUnit,
+
+    /// A read whose confirmation has failed is dropped without a response.
+    FailedReadUnanswered,
+    /// A long poll stays registered after its deadline.
+    LongPollOutlivesDeadline,
+    /// The timer of a lease stays when the lease has ended.
+    EndedLeaseKeepsTimer,
+    /// A worker that has left stays in the index by lease.
+    LeftWorkerStaysIndexed,
+    /// The cleanup does not learn of a stream's deletion.
+    DeletedStreamNotCleaned,
+    /// A lane remembers each replica that it has removed.
+    RemovedReplicaRemembered,
+    /// The log of a merged shard is never dropped.
+    MergedLogKept,
+    /// A leader quiesces without telling its followers.
+    QuiesceNotAnnounced,
+
     /// A shard with entries and reads left is listed twice for the next turn.
     BusyShardListedTwice,
     /// After a restart, a log that conflicts with an installed snapshot is kept if it is longer.
