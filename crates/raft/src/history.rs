@@ -11,7 +11,7 @@ use crate::membership::Membership;
 /// Never empty: the first element is the configuration before the log's first entry.
 #[derive(Debug)]
 pub(crate) struct History {
-    kept: Vec<(LogIndex, Membership)>,
+    pub(crate) kept: Vec<(LogIndex, Membership)>,
 }
 
 impl History {

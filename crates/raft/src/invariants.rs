@@ -43,6 +43,7 @@ impl RaftCore {
             let timer = self.election_deadline.is_some();
             assert_eq!(timer, !self.quiesced && self.can_lead(), "the election timer");
         }
+        self.validate_collections();
     }
 
     /// Asserts RAFT-8 for `out`, which must hold only the last step's output: immediate messages

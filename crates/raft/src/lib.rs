@@ -58,6 +58,7 @@
 //! [`raft_log`], `writes`, `history`, [`progress`], [`quorum`] and [`membership`] are the data
 //! structures. `invariants` checks one core and `group` several; `counters` feeds the metrics.
 
+mod audit;
 mod change;
 mod coalesce;
 pub mod config;

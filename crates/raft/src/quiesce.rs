@@ -77,7 +77,9 @@ impl RaftCore {
         atoll_base::cov_mark!("a group quiesced");
         self.counters.quiesced += 1;
         let commit = self.commit;
-        for at in 0..self.progress.len() {
+        for at in
+            (0..self.progress.len()).filter(|_| !atoll_base::injected_bug!(QuiesceNotAnnounced))
+        {
             let node = self.progress[at].0;
             self.send(t, node, Body::Quiesce { commit });
         }

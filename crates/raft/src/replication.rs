@@ -391,6 +391,8 @@ impl RaftCore {
         let (node, progress) = &mut self.progress[at];
         let node = *node;
         progress.commit_sent = progress.commit_sent.max(commit);
+        let is_buggy = atoll_base::injected_bug!(CommitBeyondLog) && commit == self.log.last();
+        let commit = if is_buggy { commit.next() } else { commit };
         self.send(t, node, Body::Heartbeat { commit, round });
     }
 
