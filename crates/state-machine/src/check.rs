@@ -65,7 +65,8 @@ impl StateMachine {
         self.check_coordination(view, &current)?;
         self.check_intents(view)?;
         self.check_expiry(view)?;
-        self.check_streams(view)
+        self.check_streams(view)?;
+        self.check_against_reload(engine)
     }
 
     fn scan(

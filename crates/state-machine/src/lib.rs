@@ -51,6 +51,7 @@ mod overlay;
 mod own_work;
 mod owners;
 mod recovery;
+mod reload_check;
 mod rule_upgrades;
 mod session;
 mod shape;

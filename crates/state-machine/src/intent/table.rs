@@ -1,5 +1,7 @@
 //! Intents and decisions of a shard, and the locks that follow from the intents.
 
+mod check;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 

@@ -15,7 +15,7 @@ pub(super) const RANGE_LOCKS_MAX: u64 = 2048;
 pub const INTENT_BYTES_MAX: u64 = 64 << 20;
 
 /// How much of one bound is in use.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Usage<const LIMIT: u64> {
     pub(super) total: u64,
     of_users: BTreeMap<User, u64>,

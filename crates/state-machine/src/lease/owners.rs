@@ -10,7 +10,7 @@ use atoll_base::{Failure, LeaseId, Retry, ShardId, Timestamp};
 pub(crate) type Ownership = (Owner, Timestamp);
 
 /// Leases of nodes, and those from before format 4, have no entry.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Owners {
     by_lease: BTreeMap<LeaseId, Ownership>,
     /// The number of leases of each user who has a share.

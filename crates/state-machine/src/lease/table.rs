@@ -58,7 +58,7 @@ pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// All leases of a shard.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
     owners: Owners,

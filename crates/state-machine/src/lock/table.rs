@@ -36,7 +36,7 @@ impl Step<'_, '_> {
 }
 
 /// The locks of a shard.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LockTable {
     /// A large entry is applied to a copy of the table, which shares the locks until they change.
     locks: BTreeMap<Bytes, Arc<Lock>>,
@@ -299,7 +299,7 @@ impl LockTable {
 
     /// Grants a request with a token larger than all earlier ones (LOCK-1).
     fn grant(&mut self, name: &Bytes, place: u64, step: &mut Step<'_, '_>) -> Token {
-        step.counters.fence += 1;
+        step.counters.fence += u64::from(!atoll_base::injected_bug!(TokenReused));
         let token = Token(step.counters.fence);
         let lock =
             self.locks.get_mut(name).map(Arc::make_mut).expect("a lock with a request exists");

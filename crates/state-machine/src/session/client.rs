@@ -12,7 +12,7 @@ pub(super) fn may_be_same_sender(a: Option<UserHash>, b: Option<UserHash>) -> bo
 }
 
 /// Sessions in the order of their owners. They are archived and expire together.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct ClientSessions(pub(super) Vec<Session>);
 
 impl ClientSessions {

@@ -1,5 +1,7 @@
 //! All sessions of a shard.
 
+mod check;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use atoll_api::{CommandId, Reply, UserHash};
@@ -330,5 +332,17 @@ mod tests {
         for tag in [keys::SESSION, keys::FORGOTTEN] {
             atoll_fuzz::check(|bytes| SessionTable::default().load(&key(tag), bytes));
         }
+    }
+
+    #[test]
+    fn merge_without_an_archive_drops_a_session_that_the_other_shard_has_forgotten() {
+        let (limits, id, mut next) = (MachineLimits::default(), (ClientId(7), None), 0);
+        let mut left = SessionTable::default();
+        left.change(id, |_| {});
+        let mut right = SessionTable::default();
+        right.note_forgotten(id, &limits, &mut next);
+        left.absorb(right, &limits, &mut next);
+        assert!(left.has_forgotten(id));
+        assert_eq!(left.len(), 0);
     }
 }

@@ -1,6 +1,8 @@
 //! The stream table of a shard. Messages are written to the overlay immediately, the records of
 //! streams, consumers and workers at the end of the batch.
 
+mod check;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::control_op::ControlId;
@@ -349,7 +351,9 @@ impl StreamTable {
             self.delete_consumers(&name, step);
             self.delete_controls(&name, step);
             step.note_stream_changed(&name);
-            self.removable.insert(name);
+            if !atoll_base::injected_bug!(DeletedStreamNotCleaned) {
+                self.removable.insert(name);
+            }
         }
         Ok(())
     }

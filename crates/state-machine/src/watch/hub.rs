@@ -1,5 +1,7 @@
 //! The watchers of one shard.
 
+mod check;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use atoll_api::query::overlap;

@@ -11,7 +11,7 @@ pub struct WatchId(pub u64);
 
 /// Watchers by range. Single keys and prefixes, the common cases, are looked up; other ranges are
 /// scanned linearly, each distinct one once.
-#[derive(Default, Debug)]
+#[derive(PartialEq, Eq, Default, Debug)]
 pub struct WatchIndex {
     keys: BTreeMap<Bytes, BTreeSet<WatchId>>,
     prefixes: BTreeMap<Bytes, BTreeSet<WatchId>>,

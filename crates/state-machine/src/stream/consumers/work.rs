@@ -75,7 +75,9 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) {
         let (stream, consumer) = (stream.clone(), consumer.clone());
-        if let Some(all) = self.by_lease.get_mut(&worker.lease) {
+        if let Some(all) = self.by_lease.get_mut(&worker.lease)
+            && !atoll_base::injected_bug!(LeftWorkerStaysIndexed)
+        {
             all.remove(&(stream.clone(), consumer.clone(), worker));
             if all.is_empty() {
                 self.by_lease.remove(&worker.lease);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Consumer, State};
+use super::{Consumer, Member, State};
+use crate::reload_check::require_same;
+use crate::stream::pull::state::PullState;
 
 impl Consumer {
     /// Checks the invariants that hold between commands.
@@ -36,5 +38,51 @@ impl Consumer {
             true => Ok(()),
             false => Err(format!("workers have {had} messages, {held} are held (STREAM-3)")),
         }
+    }
+
+    /// Compares it with the same consumer after a reload. Fails with the name of a field that differs.
+    pub(crate) fn compare(&self, loaded: &Self) -> Result<(), &'static str> {
+        let Self {
+            owner,
+            counted,
+            by_key,
+            tries,
+            hold_ms,
+            cursor,
+            lost,
+            failures,
+            postponements: _,
+            acknowledged: _,
+            pull,
+            backlog,
+            open,
+            errors,
+            deliverable,
+            spent,
+            retrying,
+            delayed,
+            delayed_since,
+            keys,
+            has_long_keys: _,
+            members,
+            places,
+            prefetch,
+            free,
+            waiting_at_busy,
+            changed_open,
+            changed_members,
+        } = self;
+        require_same!(loaded, owner, counted, by_key, tries, hold_ms, cursor, lost, failures);
+        require_same!(loaded, backlog, open, errors, deliverable, spent, retrying, delayed);
+        require_same!(loaded, delayed_since, keys, places, prefetch, free, waiting_at_busy);
+        require_same!(loaded, changed_open, changed_members);
+        for (Member { held, .. }, loaded) in members.values().zip(loaded.members.values()) {
+            require_same!(loaded, held);
+        }
+        if let (Some(pull), Some(loaded)) = (pull, &loaded.pull) {
+            let PullState { waiting, undelivered, exhausted, .. } = &**pull;
+            require_same!(loaded, waiting, undelivered, exhausted);
+        }
+        Ok(())
     }
 }
