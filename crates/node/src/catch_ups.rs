@@ -3,6 +3,8 @@
 //! Each sender reports what its receiver lacks, and learns whether it may send. Urgent and tiny
 //! transfers begin at once. For the others the node's [`CatchUpQueue`](crate::CatchUpQueue) decides.
 
+mod audit;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -11,6 +11,8 @@
 //! has lately written much leaves them in its log (`Replica::apply`), and snapshots pause.
 //! They also slow down at a smaller backlog.
 
+mod audit;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

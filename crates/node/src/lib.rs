@@ -60,9 +60,11 @@
 //! | `stream_views` | The views of streams that backups read | |
 //! | `records` | A replica's records in the engine | |
 //! | | Catching up, for all protocols | `catch_ups`, `chunk_window`, `log_hold` |
+//! | `audit` | Invariants and unfinished work, for the simulator and tests | an `audit` beside each part |
 //! | `health` | Finding a hanging disk or a wrong clock | |
 
 mod activity;
+pub mod audit;
 mod calendar;
 mod catch_ups;
 mod chunk_window;

@@ -10,6 +10,8 @@
 //! * **OFFLOAD-3** If a task fails to apply or to open, the lane does that itself. So damage and
 //!   failed assertions are handled in one place.
 
+mod audit;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,5 +1,7 @@
 //! The partners of a lane: the nodes that share a shard with it.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{NodeId, ShardId};

@@ -50,7 +50,7 @@ pub(crate) fn limit(
     max: u64,
     setting: &str,
 ) -> Result<(), Failure> {
-    if has <= max {
+    if has <= if atoll_base::injected_bug!(LimitInWrongUnit) { max >> 20 } else { max } {
         return Ok(());
     }
     let text = format!("{what} has {has} {unit}, limit {max} ({setting})");

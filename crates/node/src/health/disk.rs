@@ -1,5 +1,7 @@
 //! Judges a node's disk by the progress of its log, and by comparison with its peers (HEALTH-2).
 
+mod audit;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 

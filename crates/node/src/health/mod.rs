@@ -18,6 +18,7 @@
 //!
 //! None of this affects the safety of replication. docs/design/half-failures.md has the limits.
 
+mod audit;
 mod clocks;
 mod disk;
 mod observation;

@@ -3,6 +3,8 @@
 //! * **CATCH-UP-2** A node sends one large shard at a time to each other node, and a few small ones
 //!   beside it. The shard with the fewest copies is next, and of those the smallest.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

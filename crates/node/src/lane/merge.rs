@@ -183,7 +183,7 @@ impl Lane {
     /// The tombstones of these shards are on disk: their logs are not needed any more.
     pub(crate) fn drop_merged_logs(&mut self, shards: Vec<ShardId>) {
         let records = shards.into_iter().map(|shard| LogRecord::ShardRemoved { shard });
-        self.turn.sink.batch.records.extend(records);
+        self.turn.sink.batch.records.extend(records.filter(|_| !injected_bug!(MergedLogKept)));
     }
 
     /// Deletes remnants that will not be absorbed. Called after the turn's engine write.

@@ -1,6 +1,7 @@
 //! The lane: a single-threaded event loop over many replicas.
 
 mod admission;
+mod audit;
 mod bootstrap;
 pub mod catalog;
 pub(crate) mod catch_up_queue;

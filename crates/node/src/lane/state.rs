@@ -268,7 +268,9 @@ impl Retirements {
     /// The log writes up to `ticket` have completed.
     pub(crate) fn on_durable(&mut self, ticket: LogWriteId) {
         self.durable = self.durable.max(ticket);
-        self.gone.retain(|_, last| *last > ticket);
+        self.gone.retain(|_, last| {
+            *last > ticket || atoll_base::injected_bug!(RemovedReplicaRemembered)
+        });
     }
 
     /// Whether a log write belongs to a removed replica.

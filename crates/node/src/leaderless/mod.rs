@@ -13,6 +13,7 @@
 //! `admission`, `requests` and `copies` the request path, and `snapshot` repair beyond the logs.
 
 mod admission;
+mod audit;
 mod catch_up;
 mod copies;
 mod expiry;

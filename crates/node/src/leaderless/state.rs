@@ -111,7 +111,7 @@ pub(super) struct Requests {
     /// What the deletes of this turn have visited.
     pub(super) visits: Visits,
     /// For each key, the puts with a context that are accepted and not applied yet.
-    pending_versions: BTreeMap<Bytes, usize>,
+    pub(super) pending_versions: BTreeMap<Bytes, usize>,
 }
 
 impl Requests {

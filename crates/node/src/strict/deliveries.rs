@@ -4,6 +4,8 @@
 //! that it saw, also after a reconnect or a leader change. So the leader keeps only the pending
 //! request, and a retry recovers a lost response.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::pull_query::{PullQuery, PullResponse};
@@ -239,7 +241,8 @@ impl Deliveries {
 
     /// Ends the requests that are past their deadline. A long poll gets an empty response.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
-        let now: Time = turn.now;
+        let now =
+            if atoll_base::injected_bug!(LongPollOutlivesDeadline) { Time::ZERO } else { turn.now };
         for (caller, _) in self.infos.extract_if(.., |(caller, _)| caller.deadline <= now) {
             let text = "the leader is still counting the messages of the stream";
             let late = Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No);

@@ -3,6 +3,8 @@
 //! A read joins a queue after its leadership check. It stays linearizable however long it waits,
 //! because the state that it reads only gets newer.
 
+mod audit;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! An acquire call returns when its lock request is granted or leaves the queue. The queue is
 //! replicated state, so a retry keeps its position, also at a new leader.
 
+mod audit;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -9,6 +9,8 @@
 //! may be deposed, and the commit index that it sends is capped at the follower's log. So a stale
 //! read refreshes an old confirmation, and waits for the new one only if its bound requires that.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -271,6 +273,9 @@ impl Reads {
     /// Fails the reads of `context`, which could not be confirmed.
     pub(crate) fn failed(&mut self, context: u64, leader: Option<NodeId>, turn: &mut TurnContext) {
         let reads = self.asked.remove(&context).map(|group| group.reads);
+        if injected_bug!(FailedReadUnanswered) {
+            return self.count -= reads.map_or(0, |it| it.len());
+        }
         self.refuse_all(reads.unwrap_or_default(), leader, turn);
     }
 

@@ -1,5 +1,7 @@
 //! One replica: its replication group, its state machine and its pending requests.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! The keys that a leader has reserved for old transactions (`atoll_cluster::reservation`).
 
+mod audit;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

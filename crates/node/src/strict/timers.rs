@@ -19,6 +19,8 @@
 //! * **TIMER-6** A prepared transaction keeps the sessions of its guards alive. So while a session
 //!   should end, the leader prepares no more of them. Overlapping ones could keep its locks forever.
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -353,6 +355,7 @@ impl Timers {
             Effect::LeaseGranted { id, birth, ttl_ms } => {
                 self.set(Due::Lease { id: *id, birth: *birth }, *ttl_ms, now);
             }
+            Effect::LeaseEnded { .. } if injected_bug!(EndedLeaseKeepsTimer) => {}
             Effect::LeaseEnded { id } => {
                 let due = |birth| Due::Lease { id: *id, birth };
                 self.unset_all(due(0)..=due(u64::MAX));

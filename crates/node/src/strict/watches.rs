@@ -5,6 +5,8 @@
 //! resumes from history. Nothing is buffered per watch, so a slow reader does not affect the others
 //! (known failure T43).
 
+mod audit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

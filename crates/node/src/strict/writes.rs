@@ -13,6 +13,8 @@
 //! proposed first once the intent is resolved. If the intent was still unapplied in the log, the
 //! command is rejected at apply time and its caller retries.
 
+mod audit;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 

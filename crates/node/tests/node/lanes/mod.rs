@@ -51,7 +51,18 @@ pub struct Node {
     pub view: Catalog,
 }
 
+/// An audit takes time linear in leases, locks and watches, and some tests have very many.
+const AUDITED_MAX: u64 = 100;
+
 impl Node {
+    /// Asserts the invariants of its lane.
+    fn audit(&self) {
+        let counts = self.lane.stored_counts();
+        if counts.leases + counts.locks + counts.watches <= AUDITED_MAX {
+            assert_eq!(self.lane.audit().violations, [], "node {}", self.id);
+        }
+    }
+
     /// Lowers the formats in its inputs to `max`, or removes them.
     fn limit_format(&mut self, max: Option<ClusterFormat>) {
         self.inputs.retain_mut(|input| {
@@ -262,6 +273,7 @@ impl Cluster {
             if node.lane.needs_catch_up_queue() {
                 node.catch_up_queue.exchange(&mut node.lane);
             }
+            node.audit();
             node.tasks.append(&mut output.tasks);
             self.answers.append(&mut output.answers);
             mail.extend(output.messages.into_iter().map(|(to, m)| (id, to, m)));
