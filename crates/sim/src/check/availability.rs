@@ -99,9 +99,15 @@ impl Availability {
                 && it.epoch > Epoch::ZERO
                 && Some(it.epoch) <= epoch_before
         };
-        if group.committed.filter(is_missed).is_some_and(|(_, it)| !group.can_serve(it)) {
+        if let Some((_, missed)) = group.committed.filter(is_missed)
+            && !group.can_serve(missed)
+        {
             // Allowed by docs/design/membership.md: "A node that fails after it has acknowledged the probe can stop a shard"
-            cov_mark!("exempt: a change of voters needs a node that failed after its probe");
+            if missed.epoch == current.epoch {
+                cov_mark!("exempt: the replicas that work missed their removal in their epoch");
+            } else {
+                cov_mark!("exempt: the replicas that work missed their removal in a later epoch");
+            }
             return false;
         }
         let changed = core.term_at(index).map(|term| (term, current.epoch));

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId, ShardId};
+use atoll_base::{LogIndex, NodeId, ShardId, cov_mark};
 use atoll_node::Lane;
 use atoll_raft::{RaftCore, validate_group};
 
@@ -65,10 +65,18 @@ impl World {
             let holds_catalog = cores(node)
                 .any(|(shard, _, core)| shard == ShardId::SYSTEM && is_only_candidate(core));
             for (shard, lane, core) in cores(node) {
-                // Nobody replaces a primary without the catalog.
+                if lane.watches(shard) == 0 || is_only_candidate(core) {
+                    continue;
+                }
+                // Nobody replaces a primary without the catalog, so its shard can't change elsewhere.
                 let stays_primary = holds_catalog && core.in_sync().is_some() && core.is_leader();
-                let may_change = !stays_primary && !is_only_candidate(core);
-                require(lane.watches(shard) == 0 || !may_change, "watch", || {
+                if stays_primary {
+                    // Allowed by docs/design/primary-backup.md: "Failover needs the catalog"
+                    cov_mark!(
+                        "exempt: a primary that is cut off with the catalog kept its watches"
+                    );
+                }
+                require(stays_primary, "watch", || {
                     format!(
                         "WATCH-7: node {} is cut off since {since:?}, and keeps a watch of shard \
                          {shard}",
