@@ -69,9 +69,10 @@ impl Options {
         has_extra.then_some(rng)
     }
 
-    /// The injected bug whose workloads the run must have. Atoll's own past bugs get no such help.
+    /// The injected bug whose workloads the run must have. Atoll's own past bugs get no such help, nor
+    /// do those of [`AUDITED`].
     pub(crate) fn steered_bug(&self) -> Option<InjectedBug> {
-        self.injected_bug.filter(|bug| !InjectedBug::PAST.contains(bug))
+        self.injected_bug.filter(|bug| !InjectedBug::PAST.contains(bug) && !AUDITED.contains(bug))
     }
 
     /// Whether the run is not steered towards a bug. A steered run leaves out what only takes time.
@@ -79,3 +80,15 @@ impl Options {
         self.steered_bug().is_none() && self.shell_bug.is_none()
     }
 }
+
+/// The bugs that prove the audits and the rest, which need ordinary runs.
+const AUDITED: [InjectedBug; 8] = [
+    InjectedBug::FailedReadUnanswered,
+    InjectedBug::LongPollOutlivesDeadline,
+    InjectedBug::EndedLeaseKeepsTimer,
+    InjectedBug::LeftWorkerStaysIndexed,
+    InjectedBug::DeletedStreamNotCleaned,
+    InjectedBug::RemovedReplicaRemembered,
+    InjectedBug::MergedLogKept,
+    InjectedBug::QuiesceNotAnnounced,
+];

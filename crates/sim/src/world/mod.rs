@@ -11,9 +11,10 @@
 //! every shard that can must serve beside it. *Liveness*: all faults end, and every shard must serve
 //! within a bound. *Closing*: clients finish, every shard is scanned, replicas and watchers catch
 //! up, and the histories are checked. Some runs then delete all data ([`emptying`]), or make disks slow
-//! ([`false_alarms`]).
+//! ([`false_alarms`]). Unless they make disks slow, ordinary runs end with a [`rest`].
 
 mod agents;
+mod audits;
 mod bursts;
 mod catalog;
 mod changed_copy;
@@ -40,6 +41,7 @@ mod replays;
 mod replica_checks;
 mod rescued_states;
 mod rescues;
+mod rest;
 mod sampling;
 
 use std::collections::BTreeMap;
@@ -89,7 +91,7 @@ const CHECK_EVERY: u64 = 40;
 enum CheckLevel {
     /// Replica states and queue sizes.
     Glance,
-    /// Also the hashes of changed state machines.
+    /// Also the hashes of changed state machines, and the audits of lanes.
     Compare,
     /// Also all state machine invariants.
     Check,
@@ -114,6 +116,8 @@ enum Phase {
     Emptying,
     /// The clients have ended, and disks are slow in a harmless way.
     FalseAlarm(FalseAlarm),
+    /// The clients have disconnected, and all work of the nodes must end.
+    Resting(rest::Rest),
     /// The final checks are done.
     Over,
 }
@@ -351,7 +355,7 @@ impl World {
             | Event::Broken { .. }
             | Event::Arrive { to: Place::Client(_), .. }
             | Event::Arrive { from: Place::Client(_), .. }
-                if matches!(self.phase, Phase::Emptying) => {}
+                if matches!(self.phase, Phase::Emptying | Phase::Resting(_)) => {}
             Event::Arrive { from, to, packet } => self.arrive(from, to, packet),
             // It belongs to an earlier run of the node's process.
             Event::LogDone { node, life }
@@ -467,6 +471,9 @@ impl World {
             self.validate_groups();
         }
         self.check_watches()?;
+        if self.shell.mix.is_ordinary && scrutiny != CheckLevel::Glance {
+            self.nodes.iter_mut().try_for_each(|node| node.audit().map(drop))?;
+        }
         for node in &self.nodes {
             self.check_commits(node)?;
             let (waiting, unsynced) = node.backlogs();

@@ -22,6 +22,7 @@ use super::links::Links;
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
+use crate::check::responses::Responses;
 use crate::check::{Violation, require};
 use crate::clock::NodeClock;
 use crate::fabric::{Event, Fabric, Life, Packet};
@@ -74,7 +75,7 @@ pub(crate) struct SimNode {
 
 /// The volatile state of a node.
 pub(crate) struct Running {
-    lanes: Vec<SimLane>,
+    pub(super) lanes: Vec<SimLane>,
     pub(crate) log: SimLog,
     /// When the write in progress was last tried.
     write_began: Time,
@@ -96,8 +97,10 @@ pub(crate) struct Running {
     pub(super) cut_off_at: Option<Time>,
 }
 
-struct SimLane {
-    lane: Lane,
+pub(super) struct SimLane {
+    pub(super) lane: Lane,
+    /// Only ordinary runs check the responses.
+    pub(super) responses: Option<Responses>,
     inputs: Vec<Input>,
     /// The tasks of its other thread, each with the time at which it ends.
     tasks: VecDeque<(Time, Task)>,
@@ -195,6 +198,7 @@ impl SimNode {
             self.check_log_gaps(&lane, observer)?;
             lanes.push(SimLane {
                 lane,
+                responses: shell.mix.is_ordinary.then(Responses::default),
                 inputs: Vec::new(),
                 tasks: VecDeque::new(),
                 busy_until: fabric.now(),
@@ -361,7 +365,9 @@ impl SimNode {
             it.inputs.push(Input::TaskDone(task.run(&self.engine)));
         }
         let inputs = it.inputs.len() as u64;
+        it.responses.iter_mut().for_each(|responses| responses.on_inputs(&it.inputs));
         it.lane.turn(mono, wall, &mut it.inputs, &mut output);
+        it.responses.iter_mut().try_for_each(|it| it.on_responses(&output.answers))?;
         for task in output.tasks.drain(..) {
             let micros_max = if self.rng.chance(1, 20) { 200_000 } else { 2_000 };
             let took = Duration::from_micros(self.rng.below(micros_max));
@@ -645,6 +651,14 @@ impl SimNode {
             running.clients.remove(&origin);
         }
         self.give_all(|| Input::CallerGone(origin), fabric);
+    }
+
+    /// Ends the connections of all clients.
+    pub(super) fn disconnect_clients(&mut self, fabric: &mut Fabric) {
+        let clients = self.running.iter().flat_map(|running| running.clients.keys().copied());
+        for origin in Vec::from_iter(clients) {
+            self.on_gone(origin, fabric);
+        }
     }
 
     /// The lanes, for inspection.

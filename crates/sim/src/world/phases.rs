@@ -151,10 +151,11 @@ impl World {
                 None => {
                     atoll_base::cov_mark!("all nodes became small again");
                     self.inspect_nodes(CheckLevel::Check)?;
-                    self.phase = Phase::Over;
+                    self.rest_or_end();
                 }
                 Some(what) => require(now < self.phase_ends, "size", || what)?,
             },
+            Phase::Resting(rest) => self.phase = self.check_rest(rest)?,
         }
         Ok(())
     }
@@ -197,7 +198,7 @@ impl World {
         } else if self.shell.shape.has_false_alarm {
             self.phase = Phase::FalseAlarm(self.begin_false_alarm());
         } else {
-            self.phase = Phase::Over;
+            self.rest_or_end();
         }
     }
 

@@ -1,6 +1,7 @@
 //! Each bug injected in the product's crates is caught by the expected checker.
 #![cfg(feature = "injected-bugs")]
 
+mod audits;
 mod clocks;
 mod copies;
 mod disks;
@@ -24,7 +25,15 @@ fn is_caught(injected_bug: InjectedBug, checkers: &[&str]) {
     is_caught_among(&FaultKind::ALL, injected_bug, checkers);
 }
 
-/// The same with only these faults.
+/// For a bug that several checkers find: searches a seed in which `checker` is the first.
+fn is_caught_first_by(bug: InjectedBug, checker: &str) {
+    pinned::search(&format!("{bug:?}"), SEEDS_MAX, |seed| {
+        let violation = run(&Options { injected_bug: Some(bug), ..Options::new(seed) }).violation;
+        violation.filter(|it| it.checker == checker)
+    });
+}
+
+/// As [`is_caught`], with only these faults.
 fn is_caught_among(faults: &[FaultKind], injected_bug: InjectedBug, checkers: &[&str]) {
     let faults = faults.to_vec();
     is_caught_with(Options { faults, ..Options::new(0) }, injected_bug, checkers);
@@ -644,4 +653,19 @@ fn watch_that_stays_with_a_cut_off_replica_is_caught() {
 fn commit_that_is_refused_without_the_log_is_caught() {
     let (name, bug) = ("transactions_meet_reservations.txt", InjectedBug::CommitRefusedUnlogged);
     is_caught_by_script(name, bug, &["transfers", "serializability", "lists: Append"]);
+}
+
+#[test]
+fn commit_beyond_the_leaders_log_is_caught() {
+    is_caught_first_by(InjectedBug::CommitBeyondLog, "commit rule");
+}
+
+#[test]
+fn token_that_is_given_twice_is_caught() {
+    is_caught_first_by(InjectedBug::TokenReused, "tokens");
+}
+
+#[test]
+fn refusal_of_a_valid_request_is_caught() {
+    is_caught(InjectedBug::LimitInWrongUnit, &["answers"]);
 }
