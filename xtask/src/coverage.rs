@@ -35,13 +35,18 @@ pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
     ensure!(record.is_empty() || count >= SEEDS, "--record needs {SEEDS} seeds, not {count}");
     let first = first.unwrap_or(SystemTime::UNIX_EPOCH.elapsed()?.as_secs() * 1_000_000);
     let report = measure(root, first, count)?;
-    if !record.is_empty() {
-        return Ok(fs::write(root.join(RECORD), report.record())?);
+    if count < SEEDS {
+        return Ok(());
     }
-    if count < SEEDS { Ok(()) } else { compare(root, &report) }
+    if !record.is_empty() {
+        fs::write(root.join(RECORD), report.record())?;
+    }
+    let below = report.cores_below_floor();
+    ensure!(below.is_empty(), "{}\nlet a workload reach more lines", below.join("\n"));
+    compare(root, &report)
 }
 
-/// The soak's step: fails if a file has fallen behind the record.
+/// The soak's step: fails if a core is below its floor, or a file has fallen behind the record.
 pub(crate) fn check(root: &Path) -> Result<()> {
     run(root, &[])
 }

@@ -10,6 +10,10 @@ const CORES: [&str; 4] = ["raft", "state-machine", "node", "cluster"];
 /// Other seeds reach other rare branches. So a file may miss this many lines beyond the record, and
 /// a tenth of its lines.
 const SLACK_LINES: usize = 15;
+/// The percentage of each core's lines that a batch must execute. The slack of all files adds up to
+/// far more, and `--record` does not lower these.
+const FLOORS: [(&str, f64); 4] =
+    [("raft", 92.0), ("state-machine", 91.0), ("node", 88.0), ("cluster", 85.0)];
 
 /// The coverage of each file of the cores, by its path from the root.
 pub(super) struct Report(BTreeMap<String, File>);
@@ -45,10 +49,8 @@ impl Report {
     /// A line for each core, and one for all.
     pub(super) fn totals(&self) -> String {
         let total = |title: &str, cores: &[&str]| {
-            let files = self.0.iter().filter(|(name, _)| cores.iter().any(|it| is_in(it, name)));
-            let lines: usize = files.clone().map(|(_, file)| file.lines).sum();
-            let executed = lines - files.map(|(_, file)| file.missed_lines.len()).sum::<usize>();
-            let percent = 100.0 * executed as f64 / lines.max(1) as f64;
+            let (executed, lines) = self.executed_lines(cores);
+            let percent = percent(executed, lines);
             format!("{title:<14}{executed:>6} of {lines:>6} lines ran, {percent:.1} %")
         };
         let mut lines = CORES.map(|core| total(core, &[core])).to_vec();
@@ -96,6 +98,25 @@ impl Report {
         self.0.iter().filter_map(describe).collect()
     }
 
+    /// Describes each core of which fewer lines ran than its floor requires.
+    pub(super) fn cores_below_floor(&self) -> Vec<String> {
+        let describe = |(core, floor): (&str, f64)| {
+            let (executed, lines) = self.executed_lines(&[core]);
+            let percent = percent(executed, lines);
+            (percent < floor)
+                .then(|| format!("{core}: {percent:.1} % of the lines ran, floor {floor} %"))
+        };
+        FLOORS.into_iter().filter_map(describe).collect()
+    }
+
+    /// The lines of these cores that ran, and all their lines.
+    fn executed_lines(&self, cores: &[&str]) -> (usize, usize) {
+        let files = self.0.iter().filter(|(name, _)| cores.iter().any(|it| is_in(it, name)));
+        let lines: usize = files.clone().map(|(_, file)| file.lines).sum();
+        let missed: usize = files.map(|(_, file)| file.missed_lines.len()).sum();
+        (lines - missed, lines)
+    }
+
     fn incomplete_files(&self) -> impl Iterator<Item = (&String, &File)> {
         self.0.iter().filter(|(_, file)| !file.missed_lines.is_empty())
     }
@@ -119,6 +140,10 @@ impl File {
         }
         Ok(file)
     }
+}
+
+fn percent(executed: usize, lines: usize) -> f64 {
+    100.0 * executed as f64 / lines.max(1) as f64
 }
 
 fn is_in(core: &str, path: &str) -> bool {
@@ -150,6 +175,16 @@ mod tests {
             "crates/node/src/a.rs: 3 of 100 lines\n  functions: unused\n  lines: 98-100\n";
         assert_eq!(report(3).missed(), expected);
         assert!(report(3).totals().ends_with("97 of    100 lines ran, 97.0 %"));
+    }
+
+    #[test]
+    fn core_must_reach_its_floor() {
+        let expected = "node: 87.0 % of the lines ran, floor 88 %".to_owned();
+        assert!(report(13).cores_below_floor().contains(&expected));
+        let below = report(12).cores_below_floor();
+        assert!(below.iter().all(|it| !it.starts_with("node")));
+        assert_eq!(below.len(), 3, "the other cores have no counts");
+        assert_eq!(FLOORS.map(|(core, _)| core), CORES);
     }
 
     #[test]
