@@ -31,6 +31,8 @@ const RULES: &[(&[&str], &[Step])] = &[
     (&["typescript/", "scenarios/programs/"], &[BUILD_TYPESCRIPT, TYPESCRIPT_LINTS]),
     (&["typescript/", "crates/wire/", "crates/gateway-atoll/", "docs/typescript.md"], TYPESCRIPT),
     (&["docs/tutorial.md", "README.md"], TYPESCRIPT),
+    // The package sends its calls on the stream that this module serves, and `service` routes.
+    (&["crates/gateway/src/calls", "crates/gateway/src/service"], TYPESCRIPT),
     (&["scenarios/", "python/", "typescript/", "crates/client"], LIBRARIES),
     (&["packaging/"], &[BUILD_LONG_TESTS, BUILD_WHEEL, PACKAGES]),
     (&["crates/client", "Cargo.lock"], &[MINIMAL_CLIENT]),
@@ -246,6 +248,12 @@ mod tests {
         let selection = select("crates/gateway-etcd/src/lib.rs");
         assert_eq!(selection.process_filterset(), "all()");
         assert!(!selection.has(&SIMULATIONS));
+    }
+
+    #[test]
+    fn stream_of_calls_gets_the_tests_of_typescript() {
+        assert!(select("crates/gateway/src/calls.rs").has(&TEST_TYPESCRIPT));
+        assert!(!select("crates/gateway/src/site.rs").has(&TEST_TYPESCRIPT));
     }
 
     #[test]
