@@ -551,6 +551,25 @@ fn replica_waits_for_keys_that_another_has_got_in_the_same_turn() {
 }
 
 #[test]
+fn deletion_that_a_power_loss_has_interrupted_is_finished() {
+    let mut cluster = with_keys();
+    // The descriptor and the log of shard 50 are gone. The record of its range, which is all of
+    // keyspace 9, stays until its keys are deleted (docs/formats/replica.md).
+    let range_key = [&[0xfe][..], &50_u64.to_be_bytes(), b"r"].concat();
+    let tree = Tree::Current(KeyspaceId(9));
+    let mut left = WriteBatch::new();
+    left.put(Tree::Meta, range_key.clone(), vec![1, 9, 0, 0, 0]).put(tree, "k", "v");
+    let engine = cluster.nodes[&NodeId(3)].engine.clone();
+    engine.write(left).unwrap();
+    cluster.persist(NodeId(3));
+    cluster.crash(NodeId(3));
+    cluster.start(NodeId(3));
+    cluster.run(SECOND);
+    assert_eq!(engine.get(tree, b"k").unwrap(), None);
+    assert_eq!(engine.get(Tree::Meta, &range_key).unwrap(), None);
+}
+
+#[test]
 fn witness_votes_after_split_and_merge() {
     let mut cluster = with_keys();
     let witness = NodeId(3);
