@@ -101,11 +101,16 @@ pub(crate) fn put_membership(batch: &mut WriteBatch, shard: ShardId, encoded: &B
 
 pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, DESCRIPTOR));
-    batch.delete(Tree::Meta, key(shard, FORMER));
+    remove_former(batch, shard);
     remove_witness(batch, shard);
     batch.delete(Tree::Meta, key(shard, INSTALLED));
     remove_configurations(batch, shard);
     batch.delete(Tree::Meta, key(shard, RANGE));
+}
+
+/// Deletes the configuration that the replica had in an engine that was lost.
+pub(crate) fn remove_former(batch: &mut WriteBatch, shard: ShardId) {
+    batch.delete(Tree::Meta, key(shard, FORMER));
 }
 
 /// Deletes the applied and the initial configuration.

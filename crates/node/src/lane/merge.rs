@@ -138,7 +138,9 @@ impl Lane {
         let running = records::descriptor(engine.as_ref(), shard)?.filter(|it| !it.dropped);
         let has_log = self.undescribed.remove(&shard).is_some();
         let is_retiring = self.retirements.cancel_return(shard);
-        if running.is_none() && !has_log && !is_retiring {
+        // After the loss of an engine, this record may be all that is left of the replica.
+        let has_former = records::former(engine.as_ref(), shard)?.is_some();
+        if running.is_none() && !has_log && !is_retiring && !has_former {
             return Ok(());
         }
         let was_stopped = records::replica_tombstone(engine.as_ref(), shard)? == Some(MERGED);
@@ -154,6 +156,8 @@ impl Lane {
         self.take_out(shard, "it was merged");
         let batch = &mut self.turn.applied;
         records::put_replica_tombstone(batch, shard, MERGED);
+        // The tombstone keeps the replica from ever starting again, so nothing needs its old members.
+        records::remove_former(batch, shard);
         staged_snapshot::forget(engine.as_ref(), batch, shard);
         if let Some(held) = held {
             records::put_descriptor(batch, merged);
