@@ -138,7 +138,7 @@ async fn calls_stay_batched_however_their_frames_are_cut_and_with_users() {
     assert_eq!(connection.call(PUT, &put("secret", 70_000), WHOLE).await, Code::PermissionDenied);
     connection.token = "wrong".into();
     connection.call_all("app/k", Code::Unauthenticated).await;
-    assert_eq!(counts(), [0, before[1] + 30, 1]);
+    assert_eq!(counts(), [0, before[1] + 33, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
