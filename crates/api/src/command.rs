@@ -13,7 +13,6 @@ use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::MarkOp;
 use crate::owner::{OwnedGrant, OwnedOp};
-use crate::put_series::PutSeries;
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
@@ -143,6 +142,16 @@ pub struct PutOp {
     pub ignore_value: bool,
     /// Keep the current lease or expiry time; fails if the key does not exist.
     pub ignore_lease: bool,
+}
+
+/// Sets a key to each value in turn. All puts take effect or none does, and their revisions are
+/// consecutive. The reply is that of the last put.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PutSeries {
+    pub(crate) earlier_values: Vec<Bytes>,
+    /// It has no options. Locks and permissions treat the series as this put.
+    pub(crate) last: PutOp,
+    pub(crate) expiry: Option<Expiry>,
 }
 
 /// An increment as a command.

@@ -14,7 +14,7 @@ pub(crate) use intent::{
 
 use crate::command::{
     Command, CommandId, CommitOnceOp, Compare, CompareTarget, DeleteOp, GuardedOp, IntentOp, Op,
-    PutOp, Relation, TxnOp, TxnStep,
+    PutOp, PutSeries, Relation, TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
 use crate::history_op::{CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES, USE_FORMAT_8_RULES};
@@ -25,7 +25,6 @@ use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::{MarkOp, RAISE, SWEEP};
 use crate::owner::{OwnedGrant, OwnedOp};
-use crate::put_series::PutSeries;
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
 use crate::stream_codec::{CREATE, DELETE_CONSUMER, LATER_FIRST, LATER_LAST, PULL, UPDATE};

@@ -74,8 +74,8 @@ pub use atoll_base::Direction;
 pub use batch::{BatchReader, BatchWriter, TimeDispute};
 pub use command::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
-    DeleteOp, GuardedOp, IntentOp, Op, OpenTxn, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep,
-    Unsettled,
+    DeleteOp, GuardedOp, IntentOp, Op, OpenTxn, PartKey, PutOp, PutSeries, Relation, TxnId, TxnOp,
+    TxnStep, Unsettled,
 };
 pub use description::{Description, Proposer, Right, Space, StepTarget, Target, Waits};
 pub use event::{Event, EventKind};
@@ -91,7 +91,6 @@ pub use mark_op::{MarkOp, Swept, ValidTokens};
 pub use owner::{LeaseOwner, OwnedGrant, OwnedOp, Owner, UserHash};
 pub use past::{CLOCK_SKEW_MAX_MS, DatedVersion, PastRevisions};
 pub use place::{Place, Refused};
-pub use put_series::PutSeries;
 pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
 pub use record::{KeyValue, Record};
 pub use reply::{CommitRecord, IntentReply, Reply, TxnResult};

@@ -7,18 +7,8 @@
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
-use crate::command::PutOp;
+use crate::command::{PutOp, PutSeries};
 use crate::expiry::Expiry;
-
-/// Sets a key to each value in turn. All puts take effect or none does, and their revisions are
-/// consecutive. The reply is that of the last put.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PutSeries {
-    pub(crate) earlier_values: Vec<Bytes>,
-    /// It has no options. Locks and permissions treat the series as this put.
-    pub(crate) last: PutOp,
-    pub(crate) expiry: Option<Expiry>,
-}
 
 impl PutSeries {
     /// The most values of a series.

@@ -44,11 +44,12 @@ mod rescues;
 mod rest;
 mod sampling;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
 use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
+use atoll_node::audit::Finding;
 
 use crate::check::availability::Service;
 use crate::check::false_alarm::FalseAlarm;
@@ -117,9 +118,19 @@ enum Phase {
     /// The clients have ended, and disks are slow in a harmless way.
     FalseAlarm(FalseAlarm),
     /// The clients have disconnected, and all work of the nodes must end.
-    Resting(rest::Rest),
+    Resting(Rest),
     /// The final checks are done.
     Over,
+}
+
+/// The progress of [`Phase::Resting`].
+#[derive(Clone, Debug)]
+enum Rest {
+    /// Holds the work that every inspection so far has found. Schedules and expiries go on without
+    /// clients, so the nodes need not all be idle at the same moment.
+    Settling(Option<BTreeSet<(NodeId, Finding)>>),
+    /// The work has ended. Holds the pre-votes so far, and the end of the run.
+    Quiet { pre_votes: u64, until: Time },
 }
 
 /// A run in progress.

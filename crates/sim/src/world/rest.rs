@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Time, cov_mark};
+use atoll_base::{NodeId, cov_mark};
 use atoll_node::Lane;
 use atoll_node::audit::Finding;
 
 use super::node::SimNode;
-use super::{Phase, World};
+use super::{Phase, Rest, World};
 use crate::check::{Violation, remains, require};
 
 /// The longest timeout of any work is half of this: that of a silent receiver of a snapshot.
@@ -17,16 +17,6 @@ const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// A follower that hears nothing campaigns within two election timeouts. Its leader may need a few
 /// heartbeats before it quiesces.
 const QUIET_TIMEOUTS: u32 = 3;
-
-/// The progress of the phase.
-#[derive(Clone, Debug)]
-pub(super) enum Rest {
-    /// Holds the work that every inspection so far has found. Schedules and expiries go on without
-    /// clients, so the nodes need not all be idle at the same moment.
-    Settling(Option<BTreeSet<(NodeId, Finding)>>),
-    /// The work has ended. Holds the pre-votes so far, and the end of the run.
-    Quiet { pre_votes: u64, until: Time },
-}
 
 impl World {
     /// Ends the run, after a rest if it is an ordinary one.
