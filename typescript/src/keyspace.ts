@@ -89,7 +89,7 @@ export class Keyspace {
     return kv && entryOf(kv);
   }
 
-  /** Returns the revision of the write. */
+  /** Returns the revision of the write, or 0 in a leaderless keyspace. */
   async put(key: Data, value: Data, options: PutOptions & CallOptions = {}): Promise<bigint> {
     const request = { keyspace: this.name, guards: this.guards, ...putOf(key, value, options) };
     const size = request.key.length + request.value.length;

@@ -102,6 +102,24 @@ test("a series of puts whose response is lost is applied once", async () => {
   assert.deepEqual([entry?.version, entry?.revision], [BigInt(COUNT), revisions.at(-1)]);
 });
 
+test("puts that exceed a rate quota are paced, so they shut no other client out", async () => {
+  const keys = await direct.createKeyspace(newName());
+  await run(ATOLL, ["keyspace", "quota", keys.name, "--rate", "20", "--endpoints", node]);
+  using trips = new RoundTrips();
+  const outcomes: unknown[] = [];
+  trips.replace = ({ path }, response) => {
+    if (!path.endsWith("PutSeries")) return undefined;
+    response.then(
+      () => outcomes.push("ok"),
+      (error) => outcomes.push(error.code),
+    );
+    return response;
+  };
+  await Promise.all(numbers.map((it) => keys.put("key", String(it))));
+  assert.deepEqual(outcomes, ["too_large"]);
+  assert.equal((await keys.entry("key"))?.version, BigInt(COUNT));
+});
+
 test("a value that is too large fails alone, and the other puts of its series take effect in their order", async (context) => {
   const keys = await direct.createKeyspace(newName());
   await using watch = await keys.watch("key");

@@ -294,6 +294,13 @@ impl kv_server::Kv for Services {
     ) -> RpcResult<pb::PutResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let id = self.id_for(wire.id.take(), &wire);
+        let quota = self.client.catalog().balance().quota(keyspace.id().await.map_err(refused)?);
+        // A request is admitted whole, and all clients of the keyspace then wait until it is paid off.
+        if let Some(rate) = quota.rate.filter(|rate| wire.values.len() as u64 > *rate) {
+            let count = wire.values.len();
+            let text = format!("series of puts has {count} values, limit {rate} (the rate quota)");
+            return Err(refused(Failure::new(Code::TooLarge, text)));
+        }
         let expiry = (wire.ttl_ms > 0).then_some(Expiry::After(wire.ttl_ms));
         let series = PutSeries::new(wire.key.clone(), wire.values, expiry)
             .ok_or_else(|| invalid("series of puts refused: it has no value"))?;

@@ -158,13 +158,21 @@ impl Instance {
     /// Stops the node, in the order given in the driver's module docs.
     pub(crate) async fn stop(self) {
         self.node.transfer_leaderships().await;
-        self.stop_without_transfer().await;
+        let timeout = self.shutdown_timeout;
+        self.stop_within(timeout).await;
     }
 
     /// Stops the node without transferring leaderships; to its peers this looks like a crash.
     pub(crate) async fn stop_without_transfer(self) {
+        // The node still leads its shards while it refuses their requests. Its own calls on them
+        // can't end, and the other nodes elect no leader as long as it waits for those calls.
+        self.stop_within(Duration::from_secs(1)).await;
+    }
+
+    /// Waits up to `timeout` for the calls in flight.
+    async fn stop_within(self, timeout: Duration) {
         self.node.withdraw();
-        self.gateways.stop(self.shutdown_timeout).await;
+        self.gateways.stop(timeout).await;
         self.tasks.stop().await;
         let (ctx, events) = (self.node.ctx().clone(), self.events);
         ctx.diagnostics.events.add(Kind::Node, &format!("node {} stopped", ctx.node));
