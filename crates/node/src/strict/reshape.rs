@@ -187,6 +187,8 @@ impl Replica {
                 return Some(Reply::Failed(failure));
             }
             Ok(None) if !is_divided && self.has_inherited_entries() => {
+                // Nothing shows that there is such a copy. A caller that has sent one knows that
+                // itself, and one that has not keeps a certain outcome.
                 let text = "write refused for now: an earlier copy of it may be in the log";
                 return Some(Reply::Failed(Failure::new(Code::Overloaded, text)));
             }
