@@ -164,8 +164,7 @@ impl Instance {
 
     /// Stops the node without transferring leaderships; to its peers this looks like a crash.
     pub(crate) async fn stop_without_transfer(self) {
-        // The node still leads its shards while it refuses their requests. Its own calls on them
-        // can't end, and the other nodes elect no leader as long as it waits for those calls.
+        // The other nodes elect no leader while this one waits for its calls.
         self.stop_within(Duration::from_secs(1)).await;
     }
 

@@ -1,9 +1,10 @@
 //! The request loop: locates the shard, sends the request, and waits or refreshes the shard map
 //! as the [`Call`] decides.
 
+use std::mem::replace;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -39,6 +40,9 @@ use super::renames::LockKeyspaces;
 /// Delay between shard map refreshes while a lookup keeps failing.
 const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
 
+/// How long the client in a node that stops goes on looking for leaders on other nodes.
+const STOPPING_RETRIES: Duration = Duration::from_secs(1);
+
 /// The advice for a refusal that holds only until a node is back or has caught up.
 pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
 
@@ -50,6 +54,8 @@ pub(crate) struct Inner {
     pub(crate) network: RemoteLinks,
     /// The node in whose process this client runs.
     pub(crate) own_node: Option<NodeId>,
+    /// When that node first refused a request because it stops.
+    stopping_since: OnceLock<Instant>,
     pub(crate) map: ArcSwap<ShardMap>,
     /// Wakes the catalog watcher for a refresh.
     pub(crate) refresh: Notify,
@@ -107,6 +113,7 @@ impl Inner {
             links,
             network,
             own_node,
+            stopping_since: OnceLock::new(),
             map: ArcSwap::from_pointee(map),
             refresh: Notify::new(),
             outcome,
@@ -130,7 +137,7 @@ impl Inner {
         body: impl Fn(&Route) -> RequestBody,
     ) -> Result<(ShardId, ResponseBody), Failure> {
         let mut id_guard: Option<CommandIdGuard> = None;
-        let mut user = None;
+        let (mut user, mut was_refused_here) = (None, false);
         let mut first = FirstAttempt::none();
         // Bulk work, such as an import, waits for rate quotas instead of failing halfway. An
         // earlier request with the same deadline may have used it up in such a wait.
@@ -182,6 +189,10 @@ impl Inner {
                 (Ok(response), _) => return Ok((route.shard, response)),
             };
             call.place = place;
+            // The first such refusal may only mean that the hint at the leader was outdated.
+            if self.has_stopped_serving(&failure, &route) && replace(&mut was_refused_here, true) {
+                return Err(unknown_if_sent(call.on_no_route(failure)));
+            }
             // A gateway's call holds memory that all its clients share, so it does not wait for a
             // quota.
             if atoll_client_connection::observer::is_awaited() {
@@ -508,6 +519,14 @@ impl Inner {
         self.follow(next, route, deadline).await
     }
 
+    /// Whether the node of this client has been refusing requests for a while because it stops. It waits
+    /// for the calls of its own client, so their retries would only delay its stop and the next election.
+    fn has_stopped_serving(&self, failure: &Failure, route: &Route) -> bool {
+        failure.code == Code::ShuttingDown
+            && self.own_node == Some(route.node)
+            && self.stopping_since.get_or_init(Instant::now).elapsed() >= STOPPING_RETRIES
+    }
+
     fn retries(&self) -> MutexGuard<'_, Retries> {
         let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
         retries.observe(self.calls.load(Ordering::Relaxed));
@@ -574,6 +593,14 @@ impl Inner {
             // leader for ever, and would otherwise keep the client from the real one.
             None => route.state.rotation().next(&map.catalog, descriptor, route.node),
         }
+    }
+}
+
+/// gRPC clients take `ShuttingDown` to mean that the call can be repeated as it is.
+fn unknown_if_sent(failure: Failure) -> Failure {
+    match failure.happened {
+        Happened::No => failure,
+        Happened::Maybe | Happened::Yes => Failure::new(Code::Indeterminate, failure.message),
     }
 }
 

@@ -4,9 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use atoll_client::Keys;
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1::PutRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
+use crate::grpc_fields::channel;
 use crate::harness::{Cluster, Process, Signal, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -200,6 +204,36 @@ async fn idler(address: &str, says: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.expect("a connection is taken");
     stream.write_all(says).await.expect("a greeting");
     stream
+}
+
+/// The calls that arrive just after the signal find no other node, and the node waits for them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_that_a_stopping_leader_refuses_do_not_delay_shutdown() {
+    let mut cluster = Cluster::start(1, &["--shutdown-timeout=30s"]).await;
+    let (kv, mut writers) = (KvClient::new(channel(&cluster)), JoinSet::new());
+    let (acknowledged, mut puts) = tokio::sync::watch::channel(0);
+    for writer in 0..32 {
+        let (mut kv, acknowledged) = (kv.clone(), acknowledged.clone());
+        writers.spawn(async move {
+            loop {
+                let put = PutRequest { key: writer.to_string().into(), ..Default::default() };
+                let mut put = tonic::Request::new(put);
+                put.set_timeout(LONG);
+                match kv.put(put).await {
+                    Ok(_) => acknowledged.send_modify(|count| *count += 1),
+                    Err(status) => return status,
+                }
+            }
+        });
+    }
+    puts.wait_for(|count| *count > 200).await.expect("the writers run");
+    cluster.send(1, Signal::Terminate);
+    for status in writers.join_all().await {
+        assert_ne!(status.code(), tonic::Code::DeadlineExceeded, "{status}");
+    }
+    assert_eq!(cluster.node(1).exit_code(LONG).await, 0);
+    let log = cluster.node(1).said();
+    assert!(!log.contains("shutdown_timeout expired"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
