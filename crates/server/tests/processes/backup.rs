@@ -13,9 +13,12 @@ use atoll_client::{
     Retention, ShardId, StreamOptions, Token,
 };
 use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
+use atoll_transport::stub::v1::kv_client::KvClient as AtollKvClient;
 use atoll_wire::etcd::etcdserverpb::PutRequest;
+use atoll_wire::v1::PutSeriesRequest;
 use tokio::sync::Semaphore;
 
+use crate::grpc_fields::channel;
 use crate::harness::{Cluster, Process, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -221,6 +224,33 @@ async fn backup_whose_history_is_gone_needs_restart() {
     refused(&cluster, &["backup", "create", &path], 3, "no longer has revision").await;
     let output = done(&cluster, &["backup", "create", "--restart", &path]).await;
     assert!(output.contains("orders: 201 keys"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn series_of_puts_keeps_its_version_and_expiry_through_a_backup() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let (client, path) = (cluster.client(LONG).await, path_in(&cluster, "monday"));
+    for (key, ttl_ms) in [("k", 3_600_000), ("lasting", 0)] {
+        let values = vec!["a".into(), "b".into(), "c".into()];
+        let series = PutSeriesRequest { key: key.into(), values, ttl_ms, ..Default::default() };
+        AtollKvClient::new(channel(&cluster)).put_series(series).await.expect("a series");
+    }
+    let expiry = async || {
+        let keys = client.keyspace("default");
+        keys.get_with_expiry("k", Default::default()).await.expect("a get").1.expect("an expiry")
+    };
+    let saved = expiry().await;
+    done(&cluster, &["backup", "create", &path]).await;
+    client.keyspace("default").put("k", "lost").await.expect("a put");
+
+    done(&cluster, &["backup", "restore", "--replace", &path]).await;
+    client.newest_catalog().await.expect("the catalog");
+    let restored = content(&client, "default").await;
+    let restored = Vec::from_iter(restored.iter().map(|it| (&it.value[..], it.version)));
+    // A restore puts each key that expires anew, so that has version 1.
+    assert_eq!(restored, [(&b"c"[..], 1), (&b"c"[..], 3)]);
+    assert_eq!(expiry().await, saved);
+    cluster.check_sound();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

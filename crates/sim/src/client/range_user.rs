@@ -123,6 +123,7 @@ impl RangeUser {
     fn choose(&mut self, ctx: &ClientContext<'_>) -> Option<Task> {
         let now = ctx.fabric.now();
         let has_expiry = ctx.shell.shape.has_expiry;
+        let format = ctx.record.catalog.format().max(ctx.shell.mix.first_format());
         if let Some(tasks) = &mut self.last_tasks {
             return tasks.pop();
         }
@@ -145,7 +146,7 @@ impl RangeUser {
                 )
             }
             (16..18, ..) if has_expiry => Task::ReadExpiring,
-            (18, ..) if ctx.shell.mix.first_format().has(Feature::PutSeries) => Task::PutSeries,
+            (18, ..) if format.has(Feature::PutSeries) => Task::PutSeries,
             _ => Task::Put,
         })
     }
