@@ -231,8 +231,7 @@ export class CallStream {
       if (deadline > now) {
         this.#expireBy(deadline);
       } else {
-        const details = `no reply within ${timeoutMs} ms`;
-        this.#take(id)?.reject(this.#owner.errorOf({ code: grpc.status.DEADLINE_EXCEEDED, details }, timeoutMs));
+        this.#take(id)?.reject(this.#owner.errorOf({ code: grpc.status.DEADLINE_EXCEEDED }, timeoutMs));
       }
     }
   }

@@ -247,7 +247,10 @@ export class Endpoint {
     }
     this.#isLookingUp = details.includes("waiting for name resolution");
     this.#onSilence(began);
-    if (status.code === grpc.status.DEADLINE_EXCEEDED) return timedOut(message, "maybe");
+    if (status.code === grpc.status.DEADLINE_EXCEEDED) {
+      const what = this.#isLookingUp ? "was not found by its name" : "has not answered";
+      return timedOut(`node ${this.#address} ${what} in time`, "maybe");
+    }
     // With these messages, grpc-js reports a call that it has not sent.
     if (/^(No connection established|Name resolution failed|Channel closed before call started)/.test(details)) {
       return AtollError.from({ code: "unreachable", message, retry: "now" });

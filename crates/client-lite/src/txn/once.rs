@@ -76,7 +76,8 @@ impl Keyspace {
         // passing failure is no reason for.
         if is_refusal && failure.retry != Retry::Never {
             let reason = failure.reason().to_vec();
-            let unknown = Failure::new(Code::Indeterminate, failure.message).with_reason(reason);
+            let text = format!("the last attempt has failed: {}", failure.message);
+            let unknown = Failure::new(Code::Indeterminate, text).with_reason(reason);
             return Err(ticket.attach(unknown).into());
         }
         let failure = match recorded.await {
