@@ -85,7 +85,8 @@ export class Transaction {
   readonly deliveries = new Set<Delivery>();
   readonly #connection: Connection;
   readonly #options: CallOptions;
-  readonly #number: bigint;
+  readonly #contender: Contender;
+  readonly #began = performance.now();
   readonly #turn: Turn;
   readonly #parts = new Map<string, Part>();
   /** Those of the previous try. */
@@ -103,7 +104,7 @@ export class Transaction {
   constructor(connection: Connection, options: CallOptions, contender: Contender, previous?: Transaction) {
     this.#connection = connection;
     this.#options = options;
-    this.#number = contender.number;
+    this.#contender = contender;
     this.#turn = new Turn(connection, options, contender);
     this.#conflicted = previous ? previous.#parts : undefined;
   }
@@ -302,6 +303,7 @@ export class Transaction {
   ): Promise<{ succeeded: boolean; priority: string }> {
     if (this.#reading.size > 0) await this.awaitReads();
     this.#hasEnded = true;
+    this.#contender.workedMs += performance.now() - this.#began - this.#turn.slowestReadMs;
     const parts: { keyspace: string; compare: Part["compares"]; then: Part["messages"]; guards: wire.Guard[] }[] = [];
     for (const [keyspace, part] of this.#parts) {
       const then = what === "all" ? part.steps() : [];
@@ -317,8 +319,9 @@ export class Transaction {
         parts,
         priority,
         jobIds: this.#needsJobIds,
-        number: this.#number,
+        number: this.#contender.number,
         queuedMs: BigInt(Math.round(queuedMs)),
+        workedMs: BigInt(Math.round(this.#contender.workedMs)),
       };
       const response = await this.#connection.command(Kv.transact, request, this.#options);
       if (response.txn?.succeeded && writes) {
@@ -387,7 +390,10 @@ export class Transaction {
     const options = { ...this.#options, descending, limit: stored };
     const found = new Map<string, Pair>();
     let size = 0;
+    let pageBegan = performance.now();
     for await (const page of pagesOf(this.#connection, nameOf(keyspace), span, options)) {
+      this.#turn.onRead(pageBegan);
+      pageBegan = performance.now();
       // A put makes a key newer than the page, and a delete changes the count.
       const { start: key, end } = rangeOf(page);
       part.compares.push(

@@ -43,6 +43,8 @@ export class Contender {
   readonly began = performance.now();
   readonly deadline: number;
   readonly queued: QueuedTime;
+  /** How long its function has run, without the slowest read of each run, which an outage may have delayed. */
+  workedMs = 0;
 
   constructor(timeoutMs: number, queued: QueuedTime) {
     this.deadline = this.began + timeoutMs;
@@ -57,6 +59,7 @@ export interface KeyAddress {
 
 /** The place of one try in the queue of a key. */
 export class Turn {
+  slowestReadMs = 0;
   readonly #connection: Connection;
   readonly #options: CallOptions;
   readonly #contender: Contender;
@@ -73,13 +76,17 @@ export class Turn {
 
   /** `conflictedRevision` is what the previous try has read, if it then failed to put the key. */
   async get(keyspace: string, key: Buffer, conflictedRevision: bigint | undefined): Promise<KeyValue | undefined> {
+    const began = performance.now();
     const txn = { number: this.#contender.number, conflictedRevision };
-    const { kv, queued } = await this.#connection.read(Kv.get, { keyspace, key, txn }, this.#options);
-    if (!queued) return kv;
-    if (!this.#wait) return (this.#wait = this.#waitFor({ keyspace, key }));
-    // A value from before the turn would be outdated by then.
-    await this.#wait.catch(ignore);
-    return this.#readAtOnce({ keyspace, key });
+    const response = await this.#connection.read(Kv.get, { keyspace, key, txn }, this.#options);
+    const kv = response.queued ? await this.#readInTurn({ keyspace, key }) : response.kv;
+    this.onRead(began);
+    return kv;
+  }
+
+  /** A get, with its wait for the turn, or a page of a scan has ended. */
+  onRead(began: number): void {
+    this.slowestReadMs = Math.max(this.slowestReadMs, performance.now() - began);
   }
 
   /** Lets the next transaction go on. That needs no call if this one has committed a put of the key. */
@@ -91,6 +98,13 @@ export class Turn {
     const txn = { number: this.#contender.number, leave: true };
     // If this fails, the turn runs out.
     this.#connection.poll(Kv.get, { ...place, txn }, { timeoutMs: TURN_MS }).catch(ignore);
+  }
+
+  async #readInTurn(place: KeyAddress): Promise<KeyValue | undefined> {
+    if (!this.#wait) return (this.#wait = this.#waitFor(place));
+    // A value from before the turn would be outdated by then.
+    await this.#wait.catch(ignore);
+    return this.#readAtOnce(place);
   }
 
   async #waitFor(place: KeyAddress): Promise<KeyValue | undefined> {

@@ -4,7 +4,7 @@ import { setTimeout as compute } from "node:timers/promises";
 
 import type { Keyspace, Transaction } from "atoll-client";
 
-import { GetRequest, GetResponse } from "../dist/cjs/generated/atoll/v1/atoll.js";
+import { GetRequest, GetResponse, TransactRequest } from "../dist/cjs/generated/atoll/v1/atoll.js";
 import { Cluster, newName, PATIENCE_MS, until } from "./cluster.ts";
 import { RoundTrips } from "./round-trips.ts";
 
@@ -65,6 +65,31 @@ test("a transaction whose turn never comes reads the key before its timeout", as
   trips.replace = (attempt) => (ofTransaction.has(attempt) ? Promise.resolve(queued) : undefined);
   assert.equal(numberOf(await db.transaction((tx) => tx.get(keys.name, "a"), { timeoutMs: 3000 })), 1);
   assert.ok(trips.attempts.some((it) => it.path.endsWith("AwaitTurn")));
+});
+
+test("callers whose calls an outage has delayed do not claim to be slow", async (context) => {
+  const keys = await newKeyspace();
+  const now = performance.now.bind(performance);
+  let skippedMs = 0;
+  context.mock.method(performance, "now", () => now() + skippedMs);
+  const worked: number[] = [];
+  using trips = new RoundTrips();
+  trips.intercept = (attempt, request) => {
+    if (attempt.path.endsWith("Transact")) worked.push(Number(TransactRequest.decode(request).workedMs));
+    if (/Get$|Transact$/.test(attempt.path)) skippedMs += 10 * PATIENCE_MS;
+  };
+  await db.transaction(
+    async (tx) => {
+      await addOne(tx, keys, "a");
+      if (worked.length === 0) await keys.put("a", "10");
+      else skippedMs += PATIENCE_MS;
+    },
+    { timeoutMs: 1000 * PATIENCE_MS },
+  );
+  assert.deepEqual(
+    worked.map((ms) => Math.floor(ms / PATIENCE_MS)),
+    [0, 1],
+  );
 });
 
 test("the wait for a turn does not count against the hold of a job", async () => {

@@ -53,6 +53,9 @@ pub struct Tries {
     pub failed: u32,
     /// How long it has waited in [queues](crate::key_queue) since the first of those tries.
     pub queued: Duration,
+    /// How long its tries have taken up to their commits, each without its slowest get. Not all
+    /// callers tell that.
+    pub worked: Option<Duration>,
 }
 
 /// The keys that a transaction reserves in one shard.

@@ -42,10 +42,13 @@ pub(super) async fn run(
         job_ids,
         number,
         queued_ms,
+        worked_ms,
     } = std::mem::take(request.get_mut());
     let content = pb::TransactRequest { parts, ..Default::default() };
     let id = checked_id(services.id_for(id, &content))?;
-    let tries = decode_tries(&priority, number, Duration::from_millis(queued_ms))?;
+    let (seniority, failed) = decode_priority(&priority, number)?;
+    let (queued, worked) = (Duration::from_millis(queued_ms), worked_ms.map(Duration::from_millis));
+    let tries = Tries { seniority, failed, queued, worked };
     let count = content.parts.len();
     if count > PARTS_MAX || ![0, count].contains(&keyspace_ids.len()) {
         let ids = keyspace_ids.len();
@@ -169,17 +172,17 @@ async fn add_part(
     Ok(txn)
 }
 
-/// Reads the field `priority`. An empty one is that of a transaction which begins now.
-fn decode_tries(priority: &str, number: u64, queued: Duration) -> Result<Tries, Status> {
+/// Returns the transaction and its failed tries. An empty `priority` is that of one which begins now.
+fn decode_priority(priority: &str, number: u64) -> Result<(Seniority, u32), Status> {
     if priority.is_empty() {
         let began = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
         let number = if number == 0 { random() } else { number };
-        return Ok(Tries { seniority: Seniority { began, number }, failed: 0, queued });
+        return Ok((Seniority { began, number }, 0));
     }
     let numbers = priority.splitn(4, '-').map(|number| u64::from_str_radix(number, 16).ok());
     match numbers.collect::<Option<Vec<_>>>().as_deref() {
         Some(&[began, number, failed]) if let Ok(failed) = failed.try_into() => {
-            Ok(Tries { seniority: Seniority { began: Timestamp(began), number }, failed, queued })
+            Ok((Seniority { began: Timestamp(began), number }, failed))
         }
         _ => Err(invalid("transaction refused: its priority is not that of a response")),
     }

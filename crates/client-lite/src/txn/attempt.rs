@@ -222,7 +222,7 @@ impl Inner {
         Box::pin(async move {
             let mut branch = Branch::new(plan);
             while let Some(read) = branch.next_read() {
-                branch.on_read(self.read_range(read, terms.deadline).await?);
+                branch.on_read(self.read_range(read, terms.deadline, drop).await?);
             }
             let terms = Terms { selected: Some(branch.succeeded()), ..terms };
             let outcome = self.attempt_plan(branch.plan(), terms).await?;
@@ -230,11 +230,13 @@ impl Inner {
         })
     }
 
-    /// Reads the whole range. On failure, the transaction has had no effect.
+    /// Reads the whole range. On failure, the transaction has had no effect. `on_page` gets the
+    /// time at which the request for a page began, once it is answered.
     pub(crate) async fn read_range(
         &self,
         mut read: RangeRead,
         deadline: Instant,
+        on_page: impl Fn(Instant),
     ) -> Result<RangeRead, Failure> {
         let mut call = Call::read().ending_if_moved();
         loop {
@@ -248,7 +250,10 @@ impl Inner {
                 consistency: Consistency::Linearizable,
                 user: None,
             };
-            match self.read_in_one(&key, body, &mut call, deadline).await? {
+            let began = Instant::now();
+            let response = self.read_in_one(&key, body, &mut call, deadline).await?;
+            on_page(began);
+            match response {
                 Some(ResponseBody::Range { page, .. }) => read.on_page(query, page)?,
                 Some(other) => return Err(unexpected("a read", &other)),
                 None => {}

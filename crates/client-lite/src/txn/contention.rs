@@ -36,6 +36,8 @@ pub(super) struct Contention {
     number: u64,
     /// How long it has waited for turns.
     queued: Duration,
+    /// How long its function has run, if it has one, without the slowest read of each run.
+    worked: Option<Duration>,
     retries: ConflictRetries,
     conflicts: u32,
     last_conflict: Option<(Failure, Instant)>,
@@ -66,6 +68,7 @@ impl Contention {
             began,
             number: random(),
             queued: Duration::ZERO,
+            worked: None,
             retries,
             conflicts: 0,
             last_conflict: None,
@@ -90,16 +93,29 @@ impl Contention {
         self.queued = queued;
     }
 
+    /// Notes a run of the transaction's function.
+    pub(super) fn add_work(&mut self, time: Duration) {
+        *self.worked.get_or_insert_default() += time;
+    }
+
     /// Continues after the tries that a gateway's caller has made.
-    pub(super) fn resume(&mut self, Tries { seniority, failed, queued }: Tries) {
+    pub(super) fn resume(&mut self, Tries { seniority, failed, queued, worked }: Tries) {
+        self.worked = worked;
         let began = Duration::from_millis(seniority.began.0);
         // Another node's clock may be ahead. The number of tries then decides alone.
         let age = UNIX_EPOCH.elapsed().unwrap_or_default().checked_sub(began).unwrap_or(AGE_MIN);
         let age = age.saturating_sub(queued);
-        if needs_priority(failed, age) {
+        if self.needs_priority(failed, age) {
             self.begin_priority(seniority);
             self.callers_time = Some(time_for_attempt(failed, age).min(CALLERS_TIME_MAX));
         }
+    }
+
+    fn needs_priority(&self, conflicts: u32, age: Duration) -> bool {
+        // An election delays one call of each transaction that is under way. If they all counted as
+        // slow then, they would pass the queue of their key together, and turn each other away.
+        let is_slow = age >= SLOW_AGE && self.worked.is_none_or(|worked| worked >= SLOW_AGE);
+        conflicts >= CONFLICTS_MIN && age >= AGE_MIN || conflicts > 0 && is_slow
     }
 
     fn begin_priority(&mut self, seniority: Seniority) {
@@ -135,7 +151,7 @@ impl Contention {
             self.last_conflict = Some((failure.clone(), Instant::now()));
         }
         let age = self.began.elapsed().saturating_sub(self.queued);
-        if self.priority.is_none() && needs_priority(self.conflicts, age) {
+        if self.priority.is_none() && self.needs_priority(self.conflicts, age) {
             let began =
                 UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(self.began.elapsed());
             let began = Timestamp(began.as_millis() as u64);
@@ -171,10 +187,6 @@ impl Inner {
         let auth = map.catalog.auth();
         auth.users.get(user).filter(|_| auth.mode == AuthMode::On).map(|it| auth.rights_of(it))
     }
-}
-
-fn needs_priority(conflicts: u32, age: Duration) -> bool {
-    conflicts >= CONFLICTS_MIN && age >= AGE_MIN || conflicts > 0 && age >= SLOW_AGE
 }
 
 /// How long to reserve the keys of a transaction whose attempts have taken `age` together.

@@ -140,7 +140,9 @@ impl Client {
             let guard = TurnGuard(Arc::clone(&turn));
             let transaction =
                 Transaction { client: self.clone(), deadline: end, state: Arc::default(), turn };
+            let began = Instant::now();
             let result = run(transaction.clone()).await;
+            contention.add_work(began.elapsed().saturating_sub(transaction.turn.slowest_read()));
             let mut state = std::mem::take(&mut *transaction.lock());
             let result = result.and_then(|value| state.refusal.take().map_or(Ok(value), Err));
             conflicted = state.replaced();
@@ -579,7 +581,8 @@ impl Transaction {
 
     /// Carries out a read, and adds it to the read set.
     pub(super) async fn read(&self, read: RangeRead) -> Result<RangeRead, Failure> {
-        let mut read = self.client.inner().read_range(read, self.deadline()).await?;
+        let on_page = |began| self.turn.on_read(began);
+        let mut read = self.client.inner().read_range(read, self.deadline(), on_page).await?;
         self.lock().unchanged.append(&mut read.unchanged);
         Ok(read)
     }

@@ -36,6 +36,7 @@ pub(super) struct Turn {
     /// Lets one read wait at a time.
     waiting: tokio::sync::Mutex<()>,
     place: Mutex<Place>,
+    slowest_read: Mutex<Duration>,
 }
 
 enum Place {
@@ -80,7 +81,18 @@ impl Turn {
     ) -> Self {
         let (inner, queued, place) =
             (Arc::clone(inner), Arc::clone(queued), Mutex::new(Place::None));
-        Self { inner, txn, end, queued, conflicted, waiting: tokio::sync::Mutex::default(), place }
+        let (waiting, slowest_read) = Default::default();
+        Self { inner, txn, end, queued, conflicted, waiting, place, slowest_read }
+    }
+
+    /// A get, with its wait for the turn, or a page of a scan has ended.
+    pub(super) fn on_read(&self, began: Instant) {
+        let mut slowest = lock(&self.slowest_read);
+        *slowest = began.elapsed().max(*slowest);
+    }
+
+    pub(super) fn slowest_read(&self) -> Duration {
+        *lock(&self.slowest_read)
     }
 
     /// Reads a key, in the transaction's turn if the key has a queue. `deadline` returns that of each
@@ -92,10 +104,13 @@ impl Turn {
     ) -> Result<Option<KeyValue>, Failure> {
         let conflicted_at = self.conflicted.get(&(part.keyspace, part.key.clone())).copied();
         let read = self.request(part, QueueStep::Read { conflicted_at });
-        if let Some(found) = self.send(part, read, deadline()).await? {
-            return Ok(found);
-        }
-        Box::pin(self.wait(part, deadline)).await
+        let began = Instant::now();
+        let found = match self.send(part, read, deadline()).await? {
+            Some(found) => found,
+            None => Box::pin(self.wait(part, deadline)).await?,
+        };
+        self.on_read(began);
+        Ok(found)
     }
 
     async fn wait(

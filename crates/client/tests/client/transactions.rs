@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::fake::{BUSY_KEY, Fake, Fault};
@@ -13,6 +14,7 @@ use atoll_client::{
     TxnOp, TxnOutcome, TxnResult, TxnStep, TxnTicket, when,
 };
 use atoll_cluster::RequestBody;
+use tokio::time::{Instant, sleep};
 
 /// A cluster whose keyspace `split` has four shards.
 async fn cluster() -> (Fake, Client) {
@@ -574,4 +576,36 @@ async fn former_holder_is_refused_in_another_shard_also_before_an_upgrade() {
         assert_eq!(keys.put("a", "2").await.unwrap_err().code, Code::PreconditionFailed);
         assert_eq!(value(&client, "split", "a").await.unwrap(), "1");
     }
+}
+
+/// Whether a transaction reserves its key after one conflict, if its first run has such times.
+async fn reserves_after(outage: Duration, work: Duration) -> bool {
+    let fake = Fake::new(1);
+    let client = fake.client().await;
+    let (has_reserved, began) = (Arc::new(AtomicBool::new(false)), Instant::now());
+    let noted = Arc::clone(&has_reserved);
+    fake.filter(move |it| {
+        noted.fetch_or(matches!(it.body, RequestBody::Reserve(_)), Relaxed);
+        let is_get = matches!(it.body, RequestBody::TxnGet(_));
+        (is_get && began.elapsed() < outage).then_some(Fault::Refuse(Code::NoLeader))
+    });
+    let is_first_run = AtomicBool::new(true);
+    let committed = client.transaction(async |txn| {
+        txn.get("default", "a").await?;
+        if is_first_run.swap(false, Relaxed) {
+            sleep(work).await;
+            client.keyspace("default").put("a", "other").await?;
+        }
+        txn.put("default", "a", "own");
+        Ok(())
+    });
+    committed.await.unwrap();
+    has_reserved.load(Relaxed)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_its_own_work_makes_a_transaction_slow() {
+    let long = Duration::from_secs(2);
+    assert!(reserves_after(Duration::ZERO, long).await);
+    assert!(!reserves_after(long, Duration::ZERO).await);
 }
