@@ -14,3 +14,7 @@ mod seeds;
 mod shell_bugs;
 mod slow_move;
 mod subjects;
+
+/// The server's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

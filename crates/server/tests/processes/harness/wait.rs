@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
-/// The poll interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A pause between two probes is as long as the last probe, within these bounds. A probe that starts
+/// a process would otherwise take a whole core from the nodes that it waits for.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Polls until `probe` succeeds. Panics with its last error after `deadline`.
 pub(crate) async fn eventually<T>(
@@ -14,15 +16,14 @@ pub(crate) async fn eventually<T>(
     mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
     let end = Instant::now() + deadline;
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        let began = Instant::now();
         let why = match probe().await {
             Ok(found) => return found,
             Err(why) => why,
         };
         assert!(Instant::now() < end, "{what}: not within {deadline:?}; at the end: {why}");
+        tokio::time::sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
 }
 
