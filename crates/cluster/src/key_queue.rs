@@ -14,7 +14,7 @@
 //!
 //! A queue keeps no write out, and is not replicated. Conditions keep transactions serializable with
 //! or without it. One that still keeps losing [reserves](crate::reservation) its keys, and then passes
-//! all queues.
+//! all queues. For some seconds nobody gets a turn on a reserved key, because nobody else could write it.
 
 use std::time::Duration;
 

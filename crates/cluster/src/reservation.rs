@@ -53,7 +53,7 @@ pub struct Tries {
     pub failed: u32,
     /// How long it has waited in [queues](crate::key_queue) since the first of those tries.
     pub queued: Duration,
-    /// How long its tries have taken up to their commits, each without its slowest get. Not all
+    /// How long its tries have taken up to their commits, each without its slowest read. Not all
     /// callers tell that.
     pub worked: Option<Duration>,
 }
@@ -125,6 +125,12 @@ impl ReservedKeys {
     #[must_use]
     pub fn ranges(&self) -> &[KeyRange] {
         &self.0
+    }
+
+    /// Whether the key is one of them.
+    #[must_use]
+    pub fn contains(&self, key: &Bytes) -> bool {
+        self.meets(&range(key, &KeyEnd::Single))
     }
 
     /// Whether both have a key.

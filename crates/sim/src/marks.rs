@@ -89,6 +89,7 @@ pub const ALL: &[&str] = &[
     "a pre-vote was refused to protect the leader or a vote",
     "a proposal was refused",
     "a proposed entry was replaced by another leader's",
+    "a queue waited for the reservation of its key",
     "a quiesced follower refused a vote to protect its leader",
     "a quiesced follower woke its leader on demand",
     "a quiesced leader stepped down and woke its followers",

@@ -14,6 +14,7 @@ use atoll_cluster::ResponseBody;
 use atoll_cluster::key_queue::{TURN_MAX, WAIT_MAX};
 use bytes::Bytes;
 
+use super::reservations::Reservations;
 use crate::knobs;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
@@ -21,6 +22,8 @@ use crate::turn::TurnContext;
 /// A queue ends when its key has not been written for this long. That outlasts the turns that the
 /// transactions of a dead client may get.
 const UNWRITTEN_MAX: Duration = Duration::from_secs(3);
+/// How long a queue waits while its key is reserved. That outlasts the reservation of a gateway's caller.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The least time between two searches of a queue for waiters that must ask again.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -43,6 +46,7 @@ struct Queue {
     written_at: Time,
     turns_since_write: usize,
     search_at: Option<Time>,
+    reserved_since: Option<Time>,
 }
 
 struct Waiter {
@@ -71,11 +75,12 @@ impl KeyQueues {
     }
 
     /// Gives the key a queue, unless it has one or the shard has too many.
-    pub(crate) fn open(&mut self, key: &Bytes, now: Time) {
+    pub(crate) fn open(&mut self, key: &Bytes, turn: &TurnContext) {
         let has_room = self.queues.len() < knobs::key_queues_max();
-        if has_room && !self.queues.contains_key(key) {
+        let can_be_written = key.len() as u64 <= turn.config.limits.state_machine.key_bytes_max;
+        if has_room && can_be_written && !self.queues.contains_key(key) {
             // A copy, so that the queue does not keep the whole frame of the request.
-            self.queues.insert(Bytes::copy_from_slice(key), Queue::new(now));
+            self.queues.insert(Bytes::copy_from_slice(key), Queue::new(turn.now));
         }
     }
 
@@ -133,7 +138,11 @@ impl KeyQueues {
     }
 
     /// Passes the turns on, and removes the queues that have ended. Returns the reads to serve.
-    pub(crate) fn advance(&mut self, turn: &mut TurnContext) -> Vec<(PendingRequest, Bytes)> {
+    pub(crate) fn advance(
+        &mut self,
+        reservations: &Reservations,
+        turn: &mut TurnContext,
+    ) -> Vec<(PendingRequest, Bytes)> {
         let (now, mut reads) = (turn.now, Vec::new());
         self.queues.retain(|key, queue| {
             if queue.search_at.is_some_and(|at| at <= now) {
@@ -145,6 +154,15 @@ impl KeyQueues {
                 atoll_base::cov_mark!("a transaction lost its turn on a key");
             }
             if queue.holder.is_some() && !injected_bug!(TurnGivenTwice) {
+                return true;
+            }
+            // Each waiter would fail in its turn, and after a few failures reserve the key itself.
+            // But if reservations follow each other without end, that is its only way to the key.
+            let since = queue.reserved_since.unwrap_or(now);
+            queue.reserved_since = reservations.contain(key).then_some(since);
+            if queue.reserved_since.is_some() && now < since.after(PAUSE_MAX) {
+                atoll_base::cov_mark!("a queue waited for the reservation of its key");
+                (queue.written_at, queue.turns_since_write) = (now, 0);
                 return true;
             }
             if queue.should_end(now) {
@@ -193,6 +211,7 @@ impl Queue {
             written_at: now,
             turns_since_write: 0,
             search_at: None,
+            reserved_since: None,
         }
     }
 

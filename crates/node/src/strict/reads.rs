@@ -27,6 +27,7 @@ use bytes::Bytes;
 use super::history_limits::HistoryPolicy;
 use super::key_queues::KeyQueues;
 use super::paged_reads::PagedReads;
+use super::reservations::Reservations;
 use super::timers::Timers;
 use crate::health::{CLOCK_TOLERANCE, TimeTrust};
 use crate::pending_request::PendingRequest;
@@ -353,6 +354,7 @@ impl Reads {
         &mut self,
         applied: LogIndex,
         state_machine: &StateMachine,
+        reservations: &Reservations,
         timers: &mut Timers,
         turn: &mut TurnContext,
     ) -> bool {
@@ -399,7 +401,7 @@ impl Reads {
             }
         }
         // These transactions have got their turn on a key, and now read it.
-        for (caller, key) in self.queues.advance(turn) {
+        for (caller, key) in self.queues.advance(reservations, turn) {
             let what = ReadOp::Get { key, at: None };
             self.count += 1;
             match may_read(&what, turn) {
@@ -492,7 +494,7 @@ impl Reads {
             // A key gets a queue only if it has changed since the transaction read it. If it has
             // not, another key has caused the conflict.
             if kv.map_or(Revision::ZERO, |kv| kv.mod_revision) != revision {
-                self.queues.open(&key, turn.now);
+                self.queues.open(&key, turn);
             }
         }
         match step {

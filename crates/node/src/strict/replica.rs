@@ -430,8 +430,13 @@ impl Replica {
         self.writes.ranges_wait_for.take_if(|index| is_idle || *index <= self.applied);
         let has_released =
             self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
-        let has_reads = self.reads.serve(self.applied, state_machine, &mut self.timers, turn)
-            || self.timers.deliveries.has_more();
+        let has_reads = self.reads.serve(
+            self.applied,
+            state_machine,
+            &self.reservations,
+            &mut self.timers,
+            turn,
+        ) || self.timers.deliveries.has_more();
         let has_copies = self.data_peers().next().is_some();
         let on_damage = if has_copies { OnDamage::Fail } else { OnDamage::Skip };
         match self.watches.serve(state_machine, on_damage, turn) {

@@ -412,6 +412,11 @@ impl Replica {
             {
                 self.reads.push(caller, ReadOp::Get { key: get.key, at: None });
             }
+            // The key has not changed, but the transaction would fail again and again on the reservation.
+            QueueStep::Read { conflicted_at: Some(_) } if self.reservations.contain(&get.key) => {
+                self.reads.queues.open(&get.key, turn);
+                self.reads.push(caller, ReadOp::TxnGet(get));
+            }
             // This response has no data, so the leader need not confirm its leadership for it.
             QueueStep::Read { .. } if self.reads.queues.must_wait(&get.key, get.txn) => {
                 self.reads.queues.refuse_read(&get.key, caller, turn);

@@ -11,6 +11,7 @@ use atoll_cluster::ResponseBody;
 use atoll_cluster::reservation::{
     RESERVED_FOR, RESERVED_FOR_MAX, Reservation, ReservedKeys, Seniority, WRITERS_TURN,
 };
+use bytes::Bytes;
 
 use crate::knobs;
 use crate::pending_request::PendingRequest;
@@ -110,6 +111,11 @@ impl Reservations {
     /// Whether the transaction with this number has its keys.
     pub(crate) fn is_granted(&self, txn: u64) -> bool {
         self.held.iter().any(|(seniority, held)| seniority.number == txn && held.waiter.is_none())
+    }
+
+    /// Whether some transaction has reserved the key, or waits to do so.
+    pub(crate) fn contain(&self, key: &Bytes) -> bool {
+        self.held.values().flat_map(Held::all_keys).any(|keys| keys.contains(key))
     }
 
     /// Whether the command takes keys that an older transaction than its own has reserved.

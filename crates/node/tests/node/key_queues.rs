@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Revision};
+use atoll_api::KeyRange;
+use atoll_base::{Code, Revision, Timestamp};
 use atoll_cluster::key_queue::{QueueStep, TxnGet};
+use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::Maintenance;
 
@@ -58,4 +60,29 @@ fn crowd_at_one_key_leaves_room_in_the_queues_of_other_keys() {
     assert_eq!(refusal.code, Code::Overloaded);
     assert!(refusal.message.contains("already wait for their turn"), "{refusal}");
     assert!(!is_queued(&mut cluster, "other", WAIT));
+}
+
+#[test]
+fn transactions_wait_in_the_queue_while_another_has_reserved_their_key() {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    let leader = cluster.leader(DATA);
+    let unchanged = cluster.put(DATA, "hot", "1");
+    let reservation = Reservation {
+        seniority: Seniority { began: Timestamp(0), number: 2 },
+        attempt: None,
+        keys: ReservedKeys::new(vec![KeyRange { start: "hot".into(), end: None }]),
+        read_only: ReservedKeys::default(),
+        duration: 10 * SECOND,
+    };
+    cluster.ask(leader, DATA, RequestBody::Reserve(Box::new(reservation))).unwrap();
+    assert!(is_queued(&mut cluster, "hot", QueueStep::Read { conflicted_at: Some(unchanged) }));
+    // Each wait takes a second. Together that is longer than a queue lasts without a write.
+    for _ in 0..4 {
+        assert!(is_queued(&mut cluster, "hot", WAIT));
+    }
+    let own = cluster.ask(leader, DATA, request("hot", 2, READ)).unwrap();
+    assert!(matches!(own, ResponseBody::Get { .. }), "{own:?}");
+    // The reservation still holds, but the waiters must get a chance to make their own.
+    cluster.run(2 * SECOND);
+    assert!(!is_queued(&mut cluster, "hot", WAIT));
 }

@@ -1,11 +1,13 @@
 //! Transactions that all read and write one key, and take turns as those of the libraries do
-//! (`atoll_cluster::key_queue`). Now and then one only reads, or dies in its turn.
+//! (`atoll_cluster::key_queue`). Now and then one only reads, or dies in its turn, with or
+//! without a reservation of the key.
 
 use std::time::Duration;
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Op, PartKey, Relation, Reply, TxnOp, TxnStep};
-use atoll_base::{Revision, Rng, Time};
+use atoll_base::{Revision, Rng, Time, Timestamp};
 use atoll_cluster::key_queue::{QueueStep, TxnGet};
+use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::ClientContext;
@@ -38,6 +40,7 @@ pub(crate) enum Job {
         read: Revision,
     },
     Leave,
+    Reserve,
 }
 
 pub(crate) struct Contenders {
@@ -110,6 +113,18 @@ impl Contenders {
         self.send(slot, Job::Commit { has_waited, read }, body, ctx);
     }
 
+    fn reserve(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let then = vec![TxnStep::put(self.group.key(KeyNumber(CONTENDED)), "")];
+        let reservation = Reservation {
+            seniority: Seniority { began: Timestamp(0), number: self.txns[slot].0 },
+            attempt: None,
+            keys: ReservedKeys::of(&TxnOp { compares: Vec::new(), then, otherwise: Vec::new() }),
+            read_only: ReservedKeys::default(),
+            duration: RESERVED_FOR,
+        };
+        self.send(slot, Job::Reserve, RequestBody::Reserve(Box::new(reservation)), ctx);
+    }
+
     fn send(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
         let home = self.group.shard(ctx);
         let mut call = RetryingCall::new(home.shard, body, TIMEOUT);
@@ -140,7 +155,8 @@ impl Contenders {
                 }
                 match self.rng.below(100) {
                     0 => self.rest(slot, ctx),
-                    1..10 => self.ask(slot, QueueStep::Leave, ctx),
+                    1 => self.reserve(slot, ctx),
+                    2..10 => self.ask(slot, QueueStep::Leave, ctx),
                     _ => self.commit(slot, has_waited, read, ctx),
                 }
             }
